@@ -15,6 +15,7 @@ from msgspec import Struct
 
 FEATURES: Final[tuple[str, ...]] = (
     "releases",
+    "applications",
     "alerts",
     "volume_moves",
     "volume_backups",

@@ -616,14 +616,14 @@ PLANTED = (
     # -- application variables
     Planted(
         description="undoing an admin's failed `env set` approves an operator's earlier value",
-        file="services/features/releases/workflows/apps/environment.py",
+        file="services/features/releases/workflows/deploying/variable_changes.py",
         before="if name in old.unapproved or not is_admin)",
         after="if not is_admin)",
         units=("tests/shell/applications/test_app_variables.py",),
     ),
     Planted(
         description="`swarmctl run` doesn't wait for the removal of its one-off service",
-        file="services/features/releases/workflows/apps/one_off.py",
+        file="services/features/applications/workflows/one_off.py",
         before="await client.services.remove(service.id)",
         after="client.services.remove(service.id)",
         units=("tests/shell/cli/test_swarmctl_runner.py",),

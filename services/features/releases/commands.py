@@ -1,19 +1,17 @@
-"""The commands that deploy and manage stacks and applications."""
+"""The commands that deploy and manage stacks."""
 
 from __future__ import annotations
 
 from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
 
-
-def _define_group(name: str, summary: str, *, section: str, after: str) -> CommandGroup:
-    return CommandGroup(name=name, summary=summary, section=section, after=after, module=f"{__package__}.cli.{name}")
-
-
 PART = CommandsPart(
     groups=(
-        _define_group("deploy", "deploy the application in this directory", section="get started", after="init"),
-        _define_group("stack", "manage stacks defined in Compose files", section="applications", after="why"),
-        _define_group("env", "manage an application's environment variables", section="applications", after="service"),
-        _define_group("run", "run a one-off command for an application", section="applications", after="env"),
+        CommandGroup(
+            name="stack",
+            summary="manage stacks defined in Compose files",
+            section="applications",
+            after="why",
+            module=f"{__package__}.cli.stack",
+        ),
     )
 )

@@ -21,9 +21,8 @@ from swarmbus.features.releases.core.editable_file import (
     list_replaced_variables,
     set_images,
 )
-from swarmbus.features.releases.dashboard_variables import VariableHandlers
 from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
-from swarmbus.features.releases.workflows.stack import change_text
+from swarmbus.features.releases.workflows.planning import change_text
 from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import format_actor
@@ -288,7 +287,6 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
         ("POST", "/ui/stack/plan", handlers.preview_deploy),
         ("POST", "/ui/stack/deploy", handlers.deploy),
         ("POST", "/ui/stack/remove", handlers.remove),
-        *VariableHandlers(context, owner).routes(),
     )
 
 

@@ -31,7 +31,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_chunks
 from swarmbus.kit.runtime.host.system_commands import run_program
-from swarmbus.operations.builders.build_cache import get_cache_directory
+from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.operations.packages.locks import WHEEL_SOURCE, LockedPackage, read_pip_lock
 
 CACHE_VARIABLE: Final = "SWARMBUS_PACKAGE_CACHE"

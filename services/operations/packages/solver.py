@@ -14,8 +14,8 @@ import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.runtime.host.system_commands import run_program
-from swarmbus.operations.builders.build_cache import get_cache_directory
 from swarmbus.operations.packages import solver_process
+from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.operations.packages.downloads import CHANNEL, CONDA_HINT, find_fallback_certificates, get_channel_url
 from swarmbus.operations.packages.locks import LockedPackage, LockedRuntime
 from swarmbus.operations.provision.install_archive import GLIBC_MIN

@@ -17,18 +17,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from swarmbus.features.applications.builders.architectures import TargetArchitectures
+from swarmbus.features.applications.builders.python.version_choice import DEFAULT_MINOR
+from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.operations.builders.architectures import TargetArchitectures
-from swarmbus.operations.builders.build_cache import get_cache_directory
-from swarmbus.operations.builders.python.interpreter_sources import (
+from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.operations.packages.interpreter_sources import (
     MIRROR_HINT,
     ensure_app_interpreter,
     ensure_node_interpreter,
 )
-from swarmbus.operations.builders.python.version_choice import DEFAULT_MINOR
-from swarmbus.operations.builders.toolchain import BuildRequest
-from swarmbus.operations.builders.uv import find_uv
+from swarmbus.operations.packages.uv import find_uv
 from swarmbus.operations.provision.install_archive import (
     COMPRESSION,
     TargetPlatform,

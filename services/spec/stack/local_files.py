@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from typing import Final
 
+from swarmbus.features.applications.detection.procfile import find_procfile_command
 from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.spec.stack.file_reader import FileReader
-from swarmbus.spec.stack.procfile import find_procfile_command
 from swarmbus.spec.text_files import read_user_file
 
 

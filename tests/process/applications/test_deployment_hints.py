@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from swarmbus.operations.builders.uv import find_uv
+from swarmbus.operations.packages.uv import find_uv
 from tests.process.applications.test_detected_applications import SERVER, deploy, fetch_start_page, node, pytestmark
 from tests.process.applications.test_django_example import WHEELS
 from tests.support.inputs.source_apps import write_files

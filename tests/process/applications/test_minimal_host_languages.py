@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.builders.node.distributions import find_local_node
+from swarmbus.features.applications.builders.node.distributions import find_local_node
 from tests.process.applications.test_detected_applications import deploy, fetch_start_page
 from tests.support.hosts import minimal_root
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason

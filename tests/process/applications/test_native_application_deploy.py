@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.builders.uv import find_uv
+from swarmbus.operations.packages.uv import find_uv
 from tests.support.hosts.machine_pair import machine_pair
 from tests.support.hosts.netns import unavailable_reason
 from tests.support.nodes.swarm import SwarmNode, clean_environment

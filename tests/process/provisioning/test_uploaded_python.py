@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.builders.uv import find_uv
+from swarmbus.operations.packages.uv import find_uv
 from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.third_party import language_runtimes

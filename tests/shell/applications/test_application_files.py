@@ -27,10 +27,10 @@ from swarmbus.agent.drivers.process.app_cache import LINKED_BYTES_MIN, UNUSED_S,
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
+from swarmbus.features.applications.builders import source_files as sender
+from swarmbus.features.applications.builders.app_image import CHUNK_BYTES_MIN, pack_files
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.operations.builders import source_files as sender
-from swarmbus.operations.builders.app_image import CHUNK_BYTES_MIN, pack_files
 from tests.support.components.image_nodes import ImageNode, chunk_boundary_names, served
 from tests.support.hosts.small_disk import SmallDisk, is_possible
 from tests.support.inputs.source_apps import pack_application, write_files

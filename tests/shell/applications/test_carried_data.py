@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.stack import carried_data
+from swarmbus.features.applications.workflows.data import carried_data
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Service, Task
 from tests.shell.applications.test_persistent_paths import build_spec, run_script

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import Client
-from swarmbus.features.releases.workflows.stack import carried_data
-from swarmbus.features.releases.workflows.stack.unsaved_databases import UnsavedDatabase
+from swarmbus.features.applications.workflows.data import carried_data
+from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task

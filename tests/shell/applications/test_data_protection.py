@@ -15,22 +15,18 @@ from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.connection import IN_NAME_OF_VARIABLE
-from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
+from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
+from swarmbus.features.applications.workflows.data import carried_data, saved_databases, unsaved_databases
+from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.records import Fixable, PlanAction
-from swarmbus.features.releases.workflows.apps import environment
-from swarmbus.features.releases.workflows.stack import (
-    app_setup,
-    carried_data,
-    retained_variables,
-    rollback,
-    saved_databases,
-    unsaved_databases,
-    volume_trust,
-)
-from swarmbus.features.releases.workflows.stack.confinement import with_confinement
+from swarmbus.features.releases.workflows.deploying import retained_variables
+from swarmbus.features.releases.workflows.deploying import variable_changes as environment
+from swarmbus.features.releases.workflows.planning import volume_trust
+from swarmbus.features.releases.workflows.planning.confinement import with_confinement
+from swarmbus.features.releases.workflows.planning.plan import ServiceStep
+from swarmbus.features.releases.workflows.planning.providers import StackState
+from swarmbus.features.releases.workflows.rollback import rollback
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.plan import ServiceStep
-from swarmbus.features.releases.workflows.stack.providers import StackState
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole

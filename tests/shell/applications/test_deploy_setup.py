@@ -13,17 +13,24 @@ import pytest
 
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.cli import deploy as deploy_command
-from swarmbus.features.releases.core.setup.model import SetupItem, SetupPlan
-from swarmbus.features.releases.workflows.apps import environment
-from swarmbus.features.releases.workflows.stack import app_setup, unsaved_databases
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
-from swarmbus.features.releases.workflows.stack.unsaved_databases import UnsavedDatabase
+from swarmbus.features.applications.cli import deploy as deploy_command
+from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
+from swarmbus.features.applications.detection.needs.model import (
+    AppNeeds,
+    DatabaseKind,
+    DatabaseNeed,
+    VariableNeed,
+    VariableRole,
+)
+from swarmbus.features.applications.workflows.data import unsaved_databases
+from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
+from swarmbus.features.applications.workflows.source import app_setup
+from swarmbus.features.releases.workflows.deploying import variable_changes as environment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.spec.apps.needs.model import AppNeeds, DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
 from tests.shell.applications.test_app_variables import effective_env, store, with_client
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 

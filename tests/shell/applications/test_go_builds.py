@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.features.applications.builders.go import prepare_go
+from swarmbus.features.applications.builders.packaging import build_app_files
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.builders.go import prepare_go
-from swarmbus.operations.builders.packaging import build_app_files
 from tests.support.inputs.source_apps import create_build_request, write_files
 
 MAIN = 'package main\nfunc main() { println("hello") }\n'

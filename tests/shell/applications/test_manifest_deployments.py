@@ -10,22 +10,22 @@ from msgspec.structs import replace
 
 from swarmbus import Client
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.stack import build, planner
-from swarmbus.features.releases.workflows.stack.app_detection import AppDefinition
-from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
-from swarmbus.features.releases.workflows.stack.declared_commands import add_declared_commands
-from swarmbus.features.releases.workflows.stack.directory_deploy import load_app_directory
-from swarmbus.features.releases.workflows.stack.manifest_adoption import MANIFEST_LABEL
+from swarmbus.features.applications.detection.manifests.model import AppManifest
+from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
+from swarmbus.features.applications.detection.procfile import extract_shell_line, render_stack_file
+from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
+from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
+from swarmbus.features.applications.workflows.source.declared_commands import add_declared_commands
+from swarmbus.features.applications.workflows.source.directory_deploy import load_app_directory
+from swarmbus.features.applications.workflows.source.manifest_adoption import MANIFEST_LABEL
+from swarmbus.features.releases.workflows.planning import build, planner
+from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.planner import plan_stack
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.operations.context import Context
-from swarmbus.spec.apps.manifests.model import AppManifest
-from swarmbus.spec.apps.needs.example_variables import list_example_variables
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
-from swarmbus.spec.stack.procfile import extract_shell_line, render_stack_file
 from tests.shell.applications.test_app_variables import env, server, store, with_client  # noqa: F401
 from tests.support.inputs.source_apps import write_files
 

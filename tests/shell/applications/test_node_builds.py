@@ -15,19 +15,22 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.features.applications.builders.binaries import check_native_modules, select_binaries
+from swarmbus.features.applications.builders.node import language
+from swarmbus.features.applications.builders.node.distributions import NodeInstallation
+from swarmbus.features.applications.builders.node.fixed_port import with_port_redirection
+from swarmbus.features.applications.builders.node.language import prepare_node
+from swarmbus.features.applications.builders.node.native_modules import list_native_module_remedies
+from swarmbus.features.applications.builders.node.package_managers import (
+    choose_package_manager,
+    list_resolution_remedies,
+)
+from swarmbus.features.applications.builders.node.version_ranges import parse_version, satisfies_range
+from swarmbus.features.applications.builders.packaging import build_app_files
+from swarmbus.features.applications.builders.source_files import walk_files
+from swarmbus.features.applications.builders.toolchain import PLACEHOLDER, BuildRequest, Toolchain
+from swarmbus.features.applications.detection.node import read_node_package
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.operations.builders.binaries import check_native_modules, select_binaries
-from swarmbus.operations.builders.node import language
-from swarmbus.operations.builders.node.distributions import NodeInstallation
-from swarmbus.operations.builders.node.fixed_port import with_port_redirection
-from swarmbus.operations.builders.node.language import prepare_node
-from swarmbus.operations.builders.node.native_modules import list_native_module_remedies
-from swarmbus.operations.builders.node.package_managers import choose_package_manager, list_resolution_remedies
-from swarmbus.operations.builders.node.version_ranges import parse_version, satisfies_range
-from swarmbus.operations.builders.packaging import build_app_files
-from swarmbus.operations.builders.source_files import walk_files
-from swarmbus.operations.builders.toolchain import PLACEHOLDER, BuildRequest, Toolchain
-from swarmbus.spec.apps.node import read_node_package
 from tests.support.inputs.source_apps import create_build_request, write_files
 
 RELEASES = {"v23.1.0": False, "v22.2.0": "Jod", "v22.1.0": "Jod", "v18.0.0": "Hydrogen"}
@@ -172,7 +175,9 @@ def test_interrupted_deployment_stops_installation_of_package_manager(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (write_files(tmp_path / "tools", {"npm": "#!/bin/sh\nexit 1\n"}) / "npm").chmod(0o755)
-    monkeypatch.setattr("swarmbus.operations.builders.node.language.link_executables", lambda *_: tmp_path / "tools")
+    monkeypatch.setattr(
+        "swarmbus.features.applications.builders.node.language.link_executables", lambda *_: tmp_path / "tools"
+    )
     request = create_build_request(
         tmp_path, package(packageManager="pnpm@10.1.0", dependencies={"a": "1"}), "npm start"
     )

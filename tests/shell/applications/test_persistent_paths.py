@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from swarmbus.agent.drivers.api import OwnFiles
 from swarmbus.agent.shell.database_files import find_written_databases
-from swarmbus.features.releases.core.one_off_spec import build_one_off_command
-from swarmbus.features.releases.workflows.stack.carried_data import READ_SCRIPT, WRITE_SCRIPT, format_manual_scripts
-from swarmbus.features.releases.workflows.stack.persistent_paths import parse_persistent_paths, with_persistent_paths
+from swarmbus.features.applications.core.one_off_spec import build_one_off_command
+from swarmbus.features.applications.detection.procfile import extract_shell_line, parse_procfile_command
+from swarmbus.features.applications.workflows.data.carried_data import READ_SCRIPT, WRITE_SCRIPT, format_manual_scripts
+from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths, with_persistent_paths
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.rollback_data import describe_rollback_data, keep_current_data
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, ServiceSpec, TaskSpec, UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, UpdateOrder
 from swarmbus.kit.model.workloads import persistent_paths as model
-from swarmbus.spec.stack.procfile import extract_shell_line, parse_procfile_command
 
 INSERT = (
     "import glob, sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('pragma journal_mode=wal');"

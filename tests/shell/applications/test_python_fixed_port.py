@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.builders.python.fixed_port import build_port_hook
+from swarmbus.features.applications.builders.python.fixed_port import build_port_hook
 from tests.support.inputs.source_apps import create_build_request
 
 

@@ -15,16 +15,16 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.features.applications.builders.node.installation_sources import convert_range
+from swarmbus.features.applications.builders.packaging import prepare_toolchains
+from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
+from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.builders.conda_archives import unpack_package
-from swarmbus.operations.builders.elf_edits import add_library_path
-from swarmbus.operations.builders.node.installation_sources import convert_range
-from swarmbus.operations.builders.packaging import prepare_toolchains
-from swarmbus.operations.builders.python.interpreter_sources import ensure_app_interpreter, ensure_node_interpreter
-from swarmbus.operations.builders.runtime_libraries import add_runtime_libraries
-from swarmbus.operations.builders.toolchain import Toolchain
-from swarmbus.operations.builders.uv import find_uv
+from swarmbus.operations.packages.conda_archives import unpack_package
+from swarmbus.operations.packages.elf_edits import add_library_path
+from swarmbus.operations.packages.interpreter_sources import ensure_app_interpreter, ensure_node_interpreter
 from swarmbus.operations.packages.solver import SUBDIRECTORIES
+from swarmbus.operations.packages.uv import find_uv
 from tests.support.inputs.source_apps import create_build_request
 from tests.support.third_party.language_runtimes import build_offline_environment
 from tests.support.third_party.python_trees import FOREIGN_ARCH, NATIVE_ARCH

@@ -12,7 +12,7 @@ from swarmbus.features.databases.core import detached
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from tests.unit.releases.test_log_hints import ATTACHED, BARE, DATABASE
+from tests.unit.applications.test_log_hints import ATTACHED, BARE, DATABASE
 
 
 @pytest.mark.parametrize(

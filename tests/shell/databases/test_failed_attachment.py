@@ -13,12 +13,12 @@ from swarmbus.features.databases.cli.attach import attach_new_database
 from swarmbus.features.databases.workflows import attachments
 from swarmbus.features.releases.core.rollout.failures import StartupFailed, encode_error
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
-from tests.unit.releases.test_log_hints import ATTACHED, BARE, REFUSED
+from tests.unit.applications.test_log_hints import ATTACHED, BARE, REFUSED
 
 
 def test_hints_use_failed_spec_after_rollback(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,10 +16,10 @@ import pytest
 from swarmbus.addons.images.archive import find_image, load_archive, stream_archive_without_blobs
 from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.shell.image_retention import retain_images
+from swarmbus.features.applications.builders.app_image import CHUNK_BYTES_MIN
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.operations.builders.app_image import CHUNK_BYTES_MIN
 from tests.support.components.image_nodes import ImageNode, ImageNodes, chunk_boundary_names
 from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.fakes.scripted_dispatcher import one_world

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from swarmbus import Client, Replicated, deploy_directory, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.stack.apply import check_not_rotated
-from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, ObjectDeployStep
+from swarmbus.features.releases.workflows.planning.apply import check_not_rotated
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ObjectDeployStep
 from swarmbus.features.releases.workflows.stack.versions import VERSIONS
 from swarmbus.features.volume_backups.records import KEY as BACKUP_KEY
 from swarmbus.kit.errors import Conflict, ErrorReason, FailedPrecondition, PermissionDenied

@@ -17,11 +17,11 @@ from swarmbus.features.releases.core.history import _are_newer_secrets_trusted
 from swarmbus.features.releases.core.rollout.events import Snapshot
 from swarmbus.features.releases.messages import StartReleaseRequest
 from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
-from swarmbus.features.releases.workflows.apps.environment import change_variables
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import OtherReleases, Rollout
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import (
     AlreadyExists,

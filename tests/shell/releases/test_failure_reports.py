@@ -17,7 +17,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.progress import Stage
-from tests.unit.releases.test_log_hints import ATTACHED, BARE
+from tests.unit.applications.test_log_hints import ATTACHED, BARE
 
 
 @pytest.mark.parametrize(("state", "shown"), [(TaskState.FAILED, "new"), (TaskState.SHUTDOWN, "old")])

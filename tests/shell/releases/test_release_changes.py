@@ -9,16 +9,16 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.changes import CHANGES_MAX, list_changes, summarize_plan
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep, VariableChanges
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.change_text import (
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.planning.change_text import (
     ImageChange,
     find_earlier_release,
     format_image_change,
     summarize_changes,
 )
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.operations.context import CallbackReporter, Context

@@ -28,14 +28,14 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     decode_releases,
 )
-from swarmbus.features.releases.workflows.apps.environment import change_variables
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout import http_check, undo
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
-from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack
 from swarmbus.kit.errors import (
     Conflict,
     FailedPrecondition,

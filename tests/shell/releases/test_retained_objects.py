@@ -15,10 +15,10 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import build_command_parser
 from swarmbus.client.images import with_image
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.rollback_target import deploy_sources
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, UpdateConfig

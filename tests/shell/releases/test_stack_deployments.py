@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmbus import Client, deploy_directory, deploy_stack
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.stack.plan import plan_services
+from swarmbus.features.releases.workflows.planning.plan import plan_services
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec

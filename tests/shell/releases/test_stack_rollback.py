@@ -14,10 +14,10 @@ from swarmbus.cli.subcommands.why import format_diagnosis
 from swarmbus.client.images import with_image
 from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
 from swarmbus.features.releases.records import REJECTION_S, ReleaseState, decode_releases, encode_release
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack
 from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.messages import session
 from swarmbus.kit.model.objects import Task

@@ -15,11 +15,11 @@ from swarmbus.client.convergence import Progress, Stage
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
-from swarmbus.features.releases.workflows.apps.environment import change_variables
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.messages.control import CallerInfo

@@ -10,10 +10,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from swarmbus.features.applications.workflows import variable_edits
+from swarmbus.features.applications.workflows.data import saved_databases
+from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
 from swarmbus.features.releases.core.attachments import AttachmentRequest
-from swarmbus.features.releases.workflows.apps import environment, variable_edits
-from swarmbus.features.releases.workflows.stack import saved_databases
-from swarmbus.features.releases.workflows.stack.unsaved_databases import UnsavedDatabase
+from swarmbus.features.releases.workflows.deploying import variable_changes as environment
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import PRIVILEGED_STACK, deploy, effective_env, store, with_client
 from tests.shell.web.test_dashboard_permissions import TOKEN, fetch

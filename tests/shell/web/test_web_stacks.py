@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.stack.plan import diff_specs
+from swarmbus.features.releases.workflows.planning.plan import diff_specs
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import Annotations, ConfigReference, SecretReference, ServiceSpec

@@ -19,8 +19,8 @@ from typing import Self
 from swarmbus.addons.images.peer_downloads import PeerBlobDownloader
 from swarmbus.addons.images.server import ImageServer
 from swarmbus.addons.images.store import BlobStore
+from swarmbus.features.applications.builders.app_image import BOUNDARY_INTERVAL
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.operations.builders.app_image import BOUNDARY_INTERVAL
 from tests.support.waiting import scaled
 
 _READ_BYTES = 1 << 16

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
+from swarmbus.features.applications.builders.architectures import TargetArchitectures
+from swarmbus.features.applications.builders.source_files import list_application_files, walk_files
+from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.operations.builders.app_image import PackedApplication, pack_files
-from swarmbus.operations.builders.architectures import TargetArchitectures
-from swarmbus.operations.builders.source_files import list_application_files, walk_files
-from swarmbus.operations.builders.toolchain import BuildRequest
 
 
 def write_files(directory: Path, files: Mapping[str, str]) -> Path:

@@ -23,7 +23,7 @@ from swarmbus.agent.drivers.process.spec import check_task_supported
 from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
-from swarmbus.features.releases.workflows.stack.confinement import check_nodes_can_confine, with_confinement
+from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, with_confinement
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.overlay import JoinNetworksReply
 from swarmbus.kit.model.objects import Network, Node

@@ -9,9 +9,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.stack.drift import REPLACED, STAYS, UNDONE, detect_manual_changes
-from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
-from swarmbus.features.releases.workflows.stack.plan import (
+from swarmbus.features.releases.workflows.planning.drift import REPLACED, STAYS, UNDONE, detect_manual_changes
+from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     ManualChange,
     ServiceStep,
@@ -19,6 +18,7 @@ from swarmbus.features.releases.workflows.stack.plan import (
     manual_change_lines,
     plan_services,
 )
+from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from swarmbus.features.releases.workflows.stack.versions import rolled_back_spec
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.ids import ServiceId

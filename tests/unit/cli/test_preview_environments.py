@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.workflows.stack.previews import convert_to_preview, find_preview_volumes
+from swarmbus.features.releases.workflows.previews.previews import convert_to_preview, find_preview_volumes
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service

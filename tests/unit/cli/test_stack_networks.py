@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.stack.plan import (
+from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     ServiceStep,
     format_plan,

@@ -13,7 +13,7 @@ from swarmbus.cli.formatting.tables import SERVICE_HEADER, TASK_HEADER
 from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.features.databases.cli import output as database_output
 from swarmbus.features.releases.cli import history
-from swarmbus.features.releases.workflows.stack.plan import (
+from swarmbus.features.releases.workflows.planning.plan import (
     IMAGE,
     FieldDifference,
     format_short_difference,

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
-from swarmbus.features.releases.workflows.stack.deploy_output import format_deploy_result
-from swarmbus.features.releases.workflows.stack.order import move_steps_early, order_steps
-from swarmbus.features.releases.workflows.stack.plan import ServiceStep, plan_services
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result
+from swarmbus.features.releases.workflows.planning.order import move_steps_early, order_steps
+from swarmbus.features.releases.workflows.planning.plan import ServiceStep, plan_services
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Endpoint, NodeStatus, Service
 from swarmbus.kit.model.published_addresses import describe_address, list_published_addresses

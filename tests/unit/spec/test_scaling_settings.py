@@ -13,9 +13,10 @@ from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.cli.formatting.tables import build_service_rows
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.subcommands.service_flags import add_service_create_flags, add_service_update_flags
-from swarmbus.features.releases.core.one_off_spec import build_one_off_spec
-from swarmbus.features.releases.workflows.stack.app_stack_file import _get_current_scaling
-from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan, format_plan, plan_services
+from swarmbus.features.applications.core.one_off_spec import build_one_off_spec
+from swarmbus.features.applications.detection.procfile import render_stack_file
+from swarmbus.features.applications.workflows.source.app_stack_file import _get_current_scaling
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, format_plan, plan_services
 from swarmbus.features.volume_backups.workflows.restore_tests import VolumeUser, restore_test_spec
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import ServiceStatus
@@ -35,7 +36,6 @@ from swarmbus.operations.scaling import build_no_task_error
 from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
 from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
-from swarmbus.spec.stack.procfile import render_stack_file
 
 AUTOSCALED = "--replicas 2..10 --target requests=20 -p 80:80"
 WEB = ServiceId("web")

@@ -20,7 +20,7 @@ from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.kit.errors import SwarmError
 
 if TYPE_CHECKING:
-    from swarmbus.features.releases.workflows.stack.deployment import Deployment
+    from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 
 
 def _add_detach_arguments(parser: CommandParser) -> None:
@@ -68,7 +68,7 @@ async def attach_new_database(context: Context, name: str, app: str, env: Sequen
     from swarmbus.features.databases.workflows.attachments import attach_database  # noqa: PLC0415 - see the module's docstring
     from swarmbus.features.releases.cli.deploy_command import FailurePrinter  # noqa: PLC0415 - see the module's docstring
     from swarmbus.features.releases.records import ReleaseState  # noqa: PLC0415 - see the module's docstring
-    from swarmbus.features.releases.workflows.stack.deployment import Deployment  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.features.releases.workflows.deploying.deployment import Deployment  # noqa: PLC0415 - see the module's docstring
     from swarmbus.features.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415 - see the module's docstring
 
     flags = "".join(f" --env {shlex.quote(each)}" for each in env)

@@ -9,6 +9,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.applications.core.setup.model import DatabaseSetup, KnownDatabase
+from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.features.databases.core import attaching, definitions
 from swarmbus.features.databases.core.declarations import NOUN, URL_PREFIXES, choose_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
@@ -20,14 +22,12 @@ from swarmbus.features.databases.workflows.attachments import check_running, fet
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
 from swarmbus.features.releases.core.attachments import AttachmentRequest
-from swarmbus.features.releases.core.setup.model import DatabaseSetup, KnownDatabase
-from swarmbus.features.releases.workflows.stack.providers import DatabaseSetupPlan, StackState
+from swarmbus.features.releases.workflows.planning.providers import DatabaseSetupPlan, StackState
 from swarmbus.kit.errors import Conflict, InvalidArgument
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import Context
-from swarmbus.spec.apps.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.spec.stack.file import StackFile
 
 _ENGINES: Final = {DatabaseKind.POSTGRES: Engine.POSTGRES, DatabaseKind.REDIS: Engine.VALKEY}

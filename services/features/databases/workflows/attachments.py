@@ -17,13 +17,13 @@ from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.apps.environment import release_changes
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import release_changes
+from swarmbus.features.releases.workflows.previews.ttl import list_stack_expiries
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, check_stack_name
-from swarmbus.features.releases.workflows.stack.ttl import list_stack_expiries
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters

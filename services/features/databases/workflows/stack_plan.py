@@ -40,9 +40,9 @@ from swarmbus.features.databases.workflows.runtimes import (
 )
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
 from swarmbus.features.releases.records import VariableChanges
+from swarmbus.features.releases.workflows.planning.providers import ProviderPlan, StackState
+from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
 from swarmbus.features.releases.workflows.stack import variables_record
-from swarmbus.features.releases.workflows.stack.providers import ProviderPlan, StackState
-from swarmbus.features.releases.workflows.stack.ttl import list_local_volumes
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service

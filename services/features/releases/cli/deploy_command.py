@@ -18,19 +18,17 @@ from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import is_isolated_from_host
 from swarmbus.client.parsing import parse_duration_s
-from swarmbus.features.releases.core.rollout.app_settings import format_reports
+from swarmbus.features.applications.core.app_settings import format_reports
+from swarmbus.features.applications.workflows.checks.settings_check import has_django_server
+from swarmbus.features.applications.workflows.data import unsaved_databases
+from swarmbus.features.applications.workflows.data.saved_databases import save_databases, select_replaced_by_plan
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.settings_check import has_django_server
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack import unsaved_databases
-from swarmbus.features.releases.workflows.stack.apply import (
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.planning.apply import (
     with_failed_jobs,
 )
-from swarmbus.features.releases.workflows.stack.change_text import build_preview
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
-from swarmbus.features.releases.workflows.stack.plan import (
+from swarmbus.features.releases.workflows.planning.change_text import build_preview
+from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     DifferenceFormatter,
     format_field_difference,
@@ -38,8 +36,10 @@ from swarmbus.features.releases.workflows.stack.plan import (
     format_short_difference,
     format_whole_difference,
 )
-from swarmbus.features.releases.workflows.stack.planner import plan_stack
-from swarmbus.features.releases.workflows.stack.saved_databases import save_databases, select_replaced_by_plan
+from swarmbus.features.releases.workflows.planning.planner import plan_stack
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
 from swarmbus.kit.errors import (
     SwarmError,
 )

@@ -32,14 +32,14 @@ from swarmbus.dispatcher.core.simulated_swarm import SimulatedSwarm
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.stack.apply import list_deferring_services
-from swarmbus.features.releases.workflows.stack.plan import (
+from swarmbus.features.releases.workflows.planning.apply import list_deferring_services
+from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     TaskImpact,
     plan_services,
     resolve_service_references,
 )
-from swarmbus.features.releases.workflows.stack.ttl import list_local_volumes
+from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
 from swarmbus.kit.errors import ResourceExhausted, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest

@@ -11,8 +11,8 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, add_list_output_flags
 from swarmbus.features.releases.core.changes import list_changes
 from swarmbus.features.releases.records import Release
+from swarmbus.features.releases.workflows.planning.change_text import describe_change, summarize_changes
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack.change_text import describe_change, summarize_changes
 from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
 from swarmbus.kit.model.ids import format_actor
 from swarmbus.kit.model.syntax.image_names import format_image

@@ -15,7 +15,7 @@ from typing import Any, Final
 from swarmbus.cli.formatting.output import format_count, replace_control_chars
 from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.stack.plan import (
+from swarmbus.features.releases.workflows.planning.plan import (
     SIGNS,
     DeploymentPlan,
     FieldDifference,

@@ -29,23 +29,23 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
-from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack.apply import (
+from swarmbus.features.releases.workflows.deploying.retained_variables import prepare_removal, remove_other_variables
+from swarmbus.features.releases.workflows.planning.apply import (
     fetch_networks_by_name,
     filter_keys_by_stack,
     list_secrets_and_configs,
     select_current_versions,
 )
+from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
+from swarmbus.features.releases.workflows.previews.ttl import list_stack_expiries, record_expiry
+from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
     open_stack_variables,
     read_stack_file,
 )
-from swarmbus.features.releases.workflows.stack.retained import list_retained_objects
-from swarmbus.features.releases.workflows.stack.retained_variables import prepare_removal, remove_other_variables
-from swarmbus.features.releases.workflows.stack.ttl import list_stack_expiries, record_expiry
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
@@ -291,7 +291,7 @@ def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
 
 async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment  # noqa: PLC0415 - loaded only to plan or deploy
-    from swarmbus.features.releases.workflows.stack.rollback_target import deploy_sources, report_rejection  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources, report_rejection  # noqa: PLC0415 - loaded only to plan or deploy
 
     if flags.dry_run:
         return await _show_stack_plan(context, flags)
@@ -324,8 +324,8 @@ async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> Comma
         print_plan,
         report_deployment,
     )
-    from swarmbus.features.releases.workflows.stack.plan import format_plan  # noqa: PLC0415 - loaded only to plan or deploy
-    from swarmbus.features.releases.workflows.stack.rollback import roll_back_stack  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.workflows.planning.plan import format_plan  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack  # noqa: PLC0415 - loaded only to plan or deploy
 
     if flags.to == "":
         raise InvalidArgument.at("--to", "requires a release", hint="omit it to restore the previous release")

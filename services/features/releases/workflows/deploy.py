@@ -12,19 +12,22 @@ from typing import Literal
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.core.rollout.app_settings import format_reports
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack.app_setup import SetupOffer
-from swarmbus.features.releases.workflows.stack.apply import with_failed_jobs
-from swarmbus.features.releases.workflows.stack.deployment import Deployment
-from swarmbus.features.releases.workflows.stack.directory_deploy import (
+from swarmbus.features.applications.core.app_settings import format_reports
+from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
+from swarmbus.features.applications.workflows.source.directory_deploy import (
     check_app_name,
     deploy_app,
     load_app_directory,
     roll_back,
 )
+from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.planning.apply import with_failed_jobs
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.planning.planner import plan_stack
+from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources, report_rejection
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
@@ -32,9 +35,6 @@ from swarmbus.features.releases.workflows.stack.options import (
     parse_failure_action,
     read_stack_file,
 )
-from swarmbus.features.releases.workflows.stack.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.stack.planner import plan_stack
-from swarmbus.features.releases.workflows.stack.rollback_target import deploy_sources, report_rejection
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Service

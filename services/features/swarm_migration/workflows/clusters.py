@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.stack.apply import list_secrets_and_configs, select_current_versions
+from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs, select_current_versions
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.import_plan import find_dependencies

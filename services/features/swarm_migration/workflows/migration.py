@@ -18,8 +18,8 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     is_same_deployment,
 )
+from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack.apply import list_secrets_and_configs
 from swarmbus.features.swarm_migration.core import changes, firewalls, images, migration_plan, trust
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.docker_specs import Ids

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.features.releases.workflows.stack.apply import list_secrets_and_configs
+from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs
 from swarmbus.features.swarm_migration.core import changes, return_plan
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.standby import list_old_services

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from swarmbus.features.releases.workflows.stack.apply import list_secrets_and_configs, select_current_versions
+from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs, select_current_versions
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import ImportStep, Kind

@@ -7,8 +7,8 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.features.applications.core.app_settings import SERVICES_MAX, may_run_django
 from swarmbus.features.releases.core.rollout import rollback
-from swarmbus.features.releases.core.rollout.app_settings import SERVICES_MAX, may_run_django
 from swarmbus.features.releases.core.rollout.baseline import list_previous_results, uses_rotated_object
 from swarmbus.features.releases.core.rollout.display import ProgressQueue
 from swarmbus.features.releases.core.rollout.events import (

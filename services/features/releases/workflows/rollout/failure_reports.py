@@ -9,18 +9,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout.display import PORT_HINT
-from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
-from swarmbus.features.releases.core.rollout.log_hints import (
+from swarmbus.features.applications.core.log_hints import (
     LINE_LENGTH_MAX,
     SEARCHED_LINES,
     list_fixed_port_hints,
     list_log_hints,
 )
+from swarmbus.features.applications.workflows.checks.settings_check import fetch_host_advice
+from swarmbus.features.releases.core.rollout.display import PORT_HINT
+from swarmbus.features.releases.core.rollout.events import SettingsTarget
+from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
 from swarmbus.features.releases.records import Fixable, HintScope, ReleasePlan
-from swarmbus.features.releases.workflows.rollout.settings_check import fetch_host_advice
 from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound

@@ -10,6 +10,7 @@ from typing import assert_never
 
 from msgspec import Struct
 
+from swarmbus.features.applications.workflows.checks.settings_check import check_settings
 from swarmbus.features.releases.core.rollout import events
 from swarmbus.features.releases.core.rollout.machine import ReleaseMachine
 from swarmbus.features.releases.core.rollout.precedent import Precedent
@@ -18,7 +19,6 @@ from swarmbus.features.releases.workflows.rollout.backup_steps import apply_back
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.settings_check import check_settings
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.rollout.steps import apply_service_step, skip_canary
 from swarmbus.features.releases.workflows.rollout.transient import is_transient

@@ -1,1 +1,1 @@
-"""Plans and applies the deployment of a stack or a source directory."""
+"""A stack's options, and the versions and variables that the cluster stores for it."""

@@ -1,0 +1,1 @@
+"""Deploys applications from their source code."""

@@ -1,0 +1,192 @@
+"""Packs a directory as an image of content-addressed chunks, in the ``docker save`` format.
+
+Nodes then store and share applications in the same way as images. Chunk boundaries are chosen by hashing relative file
+names, so they don't depend on the directory's location. A changed or new file therefore affects only one chunk, and the
+other chunks aren't uploaded again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import stat
+import tarfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import SpooledTemporaryFile, TemporaryFile
+from typing import IO, Final, Self
+
+from swarmbus.features.applications.builders.source_files import walk_files
+from swarmbus.kit.model.specs import Platform
+from swarmbus.kit.runtime.files import READ_BYTES
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+
+CHUNK_BYTES_MIN: Final = 1 << 18
+RUNTIME_CHUNK_BYTES_MIN: Final = 4 << 20
+"""Minimum chunk size for runtimes and their packages, which change less often than the application."""
+CHUNK_BYTES_MAX: Final = 16 << 20
+"""The maximum chunk size.
+
+A chunk ends before a file that would exceed this size. Once it has the minimum size, it also ends after a file whose
+name is a chunk boundary.
+"""
+BOUNDARY_INTERVAL: Final = 4
+"""On average, one in this many file names is a chunk boundary, as determined by the name's hash."""
+
+
+class PackedApplication:
+    """An application directory, packed into a temporary file."""
+
+    def __init__(self, archive: IO[bytes], image_id: str, platforms: tuple[Platform, ...]) -> None:
+        self._archive = archive
+        self.image_id = image_id
+        """The digest of the image config, which identifies all of its content."""
+        self.platforms = platforms
+        """The platforms that the application's binaries run on. Empty if it has no binaries."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._archive.close()
+
+    @property
+    def tag(self) -> str:
+        """A short content hash. Identical files produce the same tag."""
+        return self.image_id.removeprefix("sha256:")[:12]
+
+    @contextmanager
+    def open_archive(self) -> Iterator[IO[bytes]]:
+        """Yield the archive from its start."""
+        self._archive.seek(0)
+        yield self._archive
+
+
+def pack_files(
+    directory: Path,
+    names: Sequence[str],
+    runtimes: Mapping[str, Sequence[Path]],
+    *,
+    env: Mapping[str, str] | None = None,
+    path: Sequence[str] = (),
+) -> PackedApplication:
+    """Pack an application's files and its runtime directories, keyed by architecture.
+
+    ``env`` has default variables for tasks, and ``path`` has directories of the application to put on their PATH.
+    """
+    out = TemporaryFile()  # noqa: SIM115 - the returned object owns the file
+    with tarfile.open(fileobj=out, mode="w") as archive:
+        blobs = _BlobWriter(archive)
+        app = [
+            blobs.add(_pack_chunk(directory, chunk)) for chunk in _split_into_chunks(directory, names, CHUNK_BYTES_MIN)
+        ]
+        parts: dict[str, Mapping[str, list[str]]] = {}
+        for architecture, trees in runtimes.items():
+            chunks = [
+                blobs.add(_pack_chunk(tree, chunk))
+                for tree in trees
+                for chunk in _split_into_chunks(
+                    tree, sorted(walk_files(tree), key=os.fsencode), RUNTIME_CHUNK_BYTES_MIN
+                )
+            ]
+            # Older nodes require bin/python in the layers under "python", and ignore the layers under "runtime".
+            has_python = any(os.path.lexists(tree / "bin" / "python") for tree in trees)
+            parts[architecture] = {"app": app} | ({"python" if has_python else "runtime": chunks} if chunks else {})
+        # Store a list only if the application has several architectures. Older nodes support just one, and don't
+        # recognize an image as an application if its config has a list.
+        per_architecture = [{"architecture": architecture, **part} for architecture, part in parts.items()]
+        program = per_architecture if len(parts) > 1 else next(iter(parts.values()), {"app": app})
+        description: dict[str, object] = {"program": program, "rootfs": {"type": "layers", "diff_ids": blobs.digests}}
+        if env or path:
+            description["task"] = {"env": dict(env or {}), "path": list(path)}
+        layers = [_get_blob_path(each) for each in blobs.digests]
+        config = blobs.add(io.BytesIO(json.dumps(description, sort_keys=True).encode()))
+        contents = [{"Config": _get_blob_path(config), "Layers": layers}]
+        _add_archive_member(archive, "manifest.json", io.BytesIO(json.dumps(contents).encode()))
+    platforms = tuple(Platform(os="linux", architecture=each) for each in parts)
+    return PackedApplication(out, config, platforms or detect_binary_platforms(directory, names))
+
+
+def detect_binary_platforms(directory: Path, names: Iterable[str]) -> tuple[Platform, ...]:
+    """Return the platform that these files are compiled for. Empty if there are no binaries, or they target several."""
+    found = {
+        compiled.architecture
+        for name in names
+        if not (directory / name).is_symlink() and os.access(directory / name, os.X_OK)
+        if (compiled := read_binary_platform(directory / name)) is not None and compiled.system == "Linux"
+    }
+    return tuple(Platform(os="linux", architecture=each) for each in found) if len(found) == 1 else ()
+
+
+def _split_into_chunks(directory: Path, names: Sequence[str], bytes_min: int) -> Iterator[list[str]]:
+    chunk: list[str] = []
+    size = 0
+    for name in names:
+        length = (directory / name).lstat().st_size
+        if chunk and size + length > CHUNK_BYTES_MAX:
+            yield chunk
+            chunk, size = [], 0
+        chunk.append(name)
+        size += length
+        if size >= bytes_min and hashlib.sha256(os.fsencode(name)).digest()[0] % BOUNDARY_INTERVAL == 0:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk
+
+
+def _pack_chunk(directory: Path, chunk: Sequence[str]) -> IO[bytes]:
+    """Return a chunk as a tar archive that depends only on names, modes, and content.
+
+    It isn't compressed, because compression output can differ between hosts.
+    """
+    out = SpooledTemporaryFile(CHUNK_BYTES_MAX)  # noqa: SIM115 - the caller closes the file
+    with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
+        for name in chunk:
+            path = directory / name
+            status = path.lstat()
+            member = tarfile.TarInfo(name)
+            if stat.S_ISLNK(status.st_mode):
+                member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
+                archive.addfile(member)
+                continue
+            member.mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
+            with path.open("rb") as file:
+                member.size = os.fstat(file.fileno()).st_size
+                archive.addfile(member, file)
+    return out
+
+
+class _BlobWriter:
+    """Writes blobs to an archive, each once, under its digest."""
+
+    def __init__(self, archive: tarfile.TarFile) -> None:
+        self._archive = archive
+        self.digests: list[str] = []
+
+    def add(self, content: IO[bytes]) -> str:
+        """Add a blob and return its digest."""
+        with content:
+            content.seek(0)
+            found = hashlib.sha256()
+            while data := content.read(READ_BYTES):
+                found.update(data)
+            digest = f"sha256:{found.hexdigest()}"
+            if digest not in self.digests:
+                self.digests.append(digest)
+                _add_archive_member(self._archive, _get_blob_path(digest), content)
+        return digest
+
+
+def _add_archive_member(archive: tarfile.TarFile, name: str, content: IO[bytes]) -> None:
+    member = tarfile.TarInfo(name)
+    member.size = content.seek(0, os.SEEK_END)
+    content.seek(0)
+    archive.addfile(member, content)
+
+
+def _get_blob_path(digest: str) -> str:
+    return f"blobs/{digest.replace(':', '/')}"

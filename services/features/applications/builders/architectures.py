@@ -1,0 +1,198 @@
+"""Selects the CPU architectures to build an application for.
+
+The choice depends on the nodes that can run the application's tasks, not on the local host.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import shlex
+from collections.abc import Container, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from swarmbus.features.applications.detection.procfile import extract_shell_line
+from swarmbus.features.applications.detection.static_site import SERVE
+from swarmbus.kit.errors import FailedPrecondition, Problem, reject
+from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
+from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.specs import ContainerSpec, Placement, Platform, ServiceSpec
+from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+
+PLATFORMS: Final = {
+    "aarch64": "aarch64-manylinux_2_28",
+    "riscv64": "riscv64-unknown-linux",
+    "x86_64": "x86_64-manylinux_2_28",
+}
+"""The uv platform name for each node architecture.
+
+Nodes need a libc at least as new as that of Debian 10 or Red Hat 8, or Ubuntu 24.04 on riscv64.
+"""
+GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "riscv64": "riscv64"}
+"""The name of each node architecture in Go and in images."""
+_COMMAND_PREFIXES: Final = frozenset({"exec", "env"})
+"""Prefixes that can precede the executable in a shell command."""
+_ENVIRONMENTS: Final = (".venv/", "venv/")
+_INCLUDE_HINT: Final = (
+    "if git ignores the file, include it in a stack file (generate one with `swarmctl deploy --print`): build: "
+    "{{context: ., x-include: [{}]}}"
+)
+_DRIVER: Final = "process"
+_LISTED_NODES_MAX: Final = 5
+
+
+class TargetArchitectures(NamedTuple):
+    """The architectures and nodes on which an application can run."""
+
+    nodes: Mapping[str, tuple[str, ...]]
+    """Node names by architecture."""
+    services: tuple[str, ...] = ()
+    """The services whose tasks run on these nodes."""
+    glibc: Mapping[str, int] = {}
+    """The minor version of the oldest glibc by architecture, or 0 if a node doesn't report its version."""
+
+
+def choose_architectures(
+    nodes: Sequence[Node], specs: Sequence[ServiceSpec], compiled: Iterable[Platform]
+) -> TargetArchitectures:
+    """Return the architectures of the nodes that satisfy the placement rules of at least one service.
+
+    ``compiled`` lists the platforms of any executables in the source directory. A placement rule that no node satisfies
+    yet is ignored. Down and drained nodes are included, because they can return. Rebuilding the application for them at
+    that point would replace the tasks on all other nodes.
+
+    Raises FailedPrecondition if uv supports none of the architectures.
+    """
+    own = {normalize_architecture(each.architecture) for each in compiled}
+    eligible = _eligible_nodes(nodes, specs)
+    found: dict[str, list[str]] = {}
+    glibc: dict[str, list[int]] = {}
+    for node in [node for node in eligible if node.description.platform.architecture in own] or eligible:
+        found.setdefault(node.description.platform.architecture, []).append(node.name)
+        minor = node.description.engine.labels.get(GLIBC_LABEL, "").partition(".")[2]
+        glibc.setdefault(node.description.platform.architecture, []).append(int(minor) if minor.isdecimal() else 0)
+    if not found.keys() & PLATFORMS:
+        raise FailedPrecondition(
+            f"Python packages are available only for {', '.join(PLATFORMS)}, but the nodes use "
+            f"{', '.join(sorted(found))}"
+        )
+    services = tuple(spec.annotations.name for spec in specs)
+    names = {each: tuple(found[each]) for each in sorted(found.keys() & PLATFORMS)}
+    return TargetArchitectures(names, services, {each: min(glibc[each]) for each in names})
+
+
+def choose_image_platform(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -> str:
+    """Return the ``--platform`` to build a Dockerfile for, or an empty string if this host's architecture will do."""
+    named = [normalize_architecture(each.architecture) for spec in specs for each in spec.task.placement.platforms]
+    found = [node.description.platform.architecture for node in _eligible_nodes(nodes, specs, "docker")]
+    usable = sorted(filter(None, named or found))
+    if not usable or normalize_architecture(platform.machine()) in usable:
+        return ""
+    most_common = max(usable, key=usable.count)
+    return f"linux/{GO_ARCHITECTURES.get(most_common, most_common)}"
+
+
+def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], runtimes: Sequence[Path]) -> None:
+    """Raise FailedPrecondition if a task could be assigned to a node whose release can't run it.
+
+    Earlier releases have no static server, and ignore the application's ``runtimes`` unless they include Python.
+    """
+    has_new_runtime = bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
+    for spec in specs:
+        is_static = SERVE in " ".join((*spec.task.container.command, *spec.task.container.args))
+        # Skip a confined process, because the scheduler never places one on a node that runs an earlier version.
+        if is_confined(spec.task) or not (is_static or has_new_runtime):
+            continue
+        if names := sorted(node.name for node in _eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):
+            needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
+            more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
+            error = FailedPrecondition(
+                f"cannot deploy {spec.annotations.name}: these nodes have an earlier version, which cannot run "
+                f"{needed}: {', '.join(names[:_LISTED_NODES_MAX])}{more}"
+            )
+            error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")
+            raise error
+
+
+def _is_active_and_outdated(node: Node) -> bool:
+    is_active = node.status.state is not NodeState.DOWN and node.spec.availability is Availability.ACTIVE
+    return is_active and _DRIVER in node.description.drivers and GLIBC_LABEL not in node.description.engine.labels
+
+
+def check_command_executables(
+    directory: Path,
+    files: Container[str],
+    nodes: Sequence[Node],
+    specs: Iterable[ServiceSpec],
+    built: Path | None = None,
+) -> None:
+    """Reject commands whose executable is in the source directory but would be missing or unusable on the nodes.
+
+    Raises InvalidArgument if the executable isn't among the uploaded ``files``, or if it is compiled for another
+    platform, such as the laptop that deploys it. ``built`` is the directory with the output of the build, if there is one.
+    """
+    problems = []
+    for spec in specs:
+        executable = _find_command_executable(spec.task.container)
+        name = os.path.normpath(executable)
+        path = (built if built is not None and name in files else directory) / name
+        if "/" not in executable or name.startswith(("/", "..")) or not os.path.isfile(path):
+            continue
+        node_architectures = {node.description.platform.architecture for node in _eligible_nodes(nodes, (spec,))}
+        if name not in files:
+            reason, hint = "is not included in the upload", _INCLUDE_HINT.format(name)
+            if name.startswith(_ENVIRONMENTS):
+                hint = f"use {os.path.basename(name)} without a path to run the uploaded executable"
+        elif compiled_for := _find_incompatible_platform(path, node_architectures):
+            reason = (
+                f"is compiled for {compiled_for}, but the nodes run Linux on {' and '.join(sorted(node_architectures))}"
+            )
+            hint = "compile it for the nodes; for Go, set GOOS=linux and GOARCH=amd64 or arm64"
+        else:
+            continue
+        problems.append(Problem(path=spec.annotations.name, reason=f"{executable} {reason}", hint=hint))
+    reject(problems)
+
+
+def _find_incompatible_platform(program: Path, architectures: Container[str]) -> str:
+    """Return the platform that an executable is compiled for, or an empty string if the given architectures can run it."""
+    compiled = read_binary_platform(program)
+    if compiled is None:
+        return ""
+    own = normalize_architecture(compiled.architecture)
+    # Accept architectures that aren't in PLATFORMS, because 64-bit CPUs can also run 32-bit code.
+    runs = compiled.system == "Linux" and (own not in PLATFORMS or own in architectures)
+    return "" if runs else own or compiled.system
+
+
+def _find_command_executable(container: ContainerSpec) -> str:
+    """Return the executable of a command, looking inside ``sh -c``, or an empty string if it can't be determined."""
+    argv = [*container.command, *container.args]
+    if (line := extract_shell_line(argv)) is not None:
+        try:
+            argv = shlex.split(line)
+        except ValueError:  # Leave it to the shell to report an unterminated quote.
+            return ""
+    return next((arg for arg in argv if arg not in _COMMAND_PREFIXES and "=" not in arg), "")
+
+
+def _eligible_nodes(nodes: Sequence[Node], specs: Sequence[ServiceSpec], driver: str = _DRIVER) -> Sequence[Node]:
+    """Return the nodes that can run tasks of any of the services, ignoring filters that no node passes."""
+    capable = [node for node in nodes if driver in node.description.drivers and not node.status.archived] or nodes
+    return [
+        node for node in capable if any(_placement_allows_node(spec.task.placement, node) for spec in specs)
+    ] or capable
+
+
+def _placement_allows_node(placement: Placement, node: Node) -> bool:
+    named = {normalize_architecture(each.architecture) for each in placement.platforms}
+    if named and not named & {"", node.description.platform.architecture}:
+        return False
+    try:
+        return satisfies_all_constraints(node, parse_constraints(placement.constraints))
+    except ValueError:  # The invalid constraint is reported when the service is created.
+        return True

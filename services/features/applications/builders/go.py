@@ -1,0 +1,107 @@
+"""Compiles the programs of a Go module for the nodes, into the application's ``bin`` directory, as Heroku does."""
+
+from __future__ import annotations
+
+import json
+import os
+import posixpath
+import re
+import shlex
+import subprocess
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final
+
+from swarmbus.features.applications.builders.architectures import GO_ARCHITECTURES
+from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
+from swarmbus.features.applications.detection.command_tokens import list_command_tokens
+from swarmbus.features.applications.detection.go import GO_MOD, GoProgram, list_go_programs
+from swarmbus.features.applications.detection.node import PACKAGE_JSON
+from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
+from swarmbus.features.applications.detection.source_tree import find_source_files, read_optional_text
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+
+DISABLE_VARIABLE: Final = "DISABLE_GO"
+TIMEOUT_S: Final = 60.0
+_DOWNLOAD_SETTINGS: Final = (
+    *("GOCACHE", "GOMODCACHE", "GOPATH", "GOPROXY", "GONOPROXY", "GOPRIVATE", "GOSUMDB", "GONOSUMDB", "GOINSECURE"),
+    *("GOAUTH", "GOVCS", "GOTOOLCHAIN"),
+)
+_USES_C: Final = re.compile(r'(?m)^import "C"|"github\.com/mattn/go-sqlite3"|"gorm\.io/driver/sqlite"')
+"""Matches source that needs cgo. Without cgo, these SQLite drivers compile, but fail when they are used."""
+_OTHER_PLATFORM: Final = "build constraints exclude all Go files"
+_HINT: Final = (
+    "fix the error above; if modules can't be downloaded, set GOPROXY to a proxy that you can reach, or run "
+    "`go mod vendor` where they can"
+)
+
+
+def prepare_go(request: BuildRequest) -> Toolchain | None:
+    """Return the toolchain of an application that runs programs of its Go module. Raises a SwarmError."""
+    if GO_MOD not in request.files or request.is_set(DISABLE_VARIABLE):
+        return None
+    tokens = list_command_tokens(request.directory, request.start_commands)
+    if not (programs := _select_programs(request, tokens)):
+        return None
+    settings = _read_go_settings()
+    architectures = list(request.choose_architectures().nodes)
+    sources = find_source_files(request.directory, ".go")
+    uses_c = any(_USES_C.search(read_optional_text(request.directory / each)) for each in sources)
+    env = {"GOOS": "linux", "CGO_ENABLED": str(int(uses_c)), "GOFLAGS": "-trimpath -buildvcs=false"}
+    if len(architectures) == 1:
+        env["GOARCH"] = GO_ARCHITECTURES[architectures[0]]
+    paths = ", ".join(f"bin/{each.name}" for each in programs)
+    return Toolchain(
+        summary=f"{'built' if request.command else paths} from Go {settings['GOVERSION'].removeprefix('go')}",
+        warnings=(f"the go command isn't uploaded to the nodes; run {paths} instead",) if "go" in tokens else (),
+        task_path=("bin",),
+        build_path=(Path(settings["GOROOT"], "bin"),),
+        build_env=env,
+        host_env={name: settings[name] for name in _DOWNLOAD_SETTINGS if settings.get(name)}
+        | {"NETRC": os.environ.get("NETRC") or os.path.expanduser("~/.netrc")},
+        build_commands=tuple(
+            # Skip a program for another platform, such as WebAssembly, unless a process runs it.
+            BuildCommand(line, _HINT, () if each.name in map(posixpath.basename, tokens) else (_OTHER_PLATFORM,))
+            for each in programs
+            for line in _list_lines(each, architectures)
+        ),
+        discarded=("vendor",) if "vendor/modules.txt" in request.files else (),
+        cache_key=settings["GOVERSION"],
+    )
+
+
+def _select_programs(request: BuildRequest, tokens: Collection[str]) -> list[GoProgram]:
+    """Return the programs to build: all of them, unless the application runs something other than its Go source."""
+    uploaded = [request.directory / each for each in set(tokens).intersection(request.files)]
+    if any(each.is_file() and read_binary_platform(each) is not None for each in uploaded):
+        return []
+    programs = list_go_programs(request.directory)
+    if {*DEPENDENCY_FILES, PACKAGE_JSON}.isdisjoint(request.files):
+        return programs
+    names = set(map(posixpath.basename, tokens))
+    return programs if any(each.name in names for each in programs) else []
+
+
+def _list_lines(program: GoProgram, architectures: list[str]) -> Iterator[str]:
+    """Yield the commands that create ``bin/NAME``. For several architectures, that file is a script that picks one."""
+    name, package = shlex.quote(program.name), shlex.quote(program.package)
+    if len(architectures) == 1:
+        yield f"go build -o bin/{name} {package}"
+        return
+    for each in architectures:
+        yield f"GOARCH={GO_ARCHITECTURES[each]} go build -o bin/{name}.{each} {package}"
+    yield rf"""printf '#!/bin/sh\nexec "$0.$(uname -m)" "$@"\n' > bin/{name} && chmod +x bin/{name}"""
+
+
+def _read_go_settings() -> dict[str, str]:
+    try:
+        output = subprocess.check_output(("go", "env", "-json"), cwd="/", stderr=subprocess.PIPE, timeout=TIMEOUT_S)
+        return {name: str(value) for name, value in json.loads(output).items()}
+    except FileNotFoundError:
+        reason = "the go command is not installed on this computer"
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        reason = f"`go env` failed: {(getattr(error, 'stderr', b'') or b'').decode(errors='replace').strip() or error}"
+    missing = FailedPrecondition(f"cannot build the programs of {GO_MOD}: {reason}")
+    missing.add_note("install Go from https://go.dev/dl/ and deploy again; the nodes don't need it")
+    raise missing

@@ -1,0 +1,128 @@
+"""Provides an official release of Node.js or, if that fails, a build from conda-forge."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from swarmbus.features.applications.builders.node.distributions import (
+    MIRROR_VARIABLE,
+    TIMEOUT_S,
+    NodeInstallation,
+    choose_release,
+    download_node,
+)
+from swarmbus.features.applications.builders.node.version_ranges import (
+    Version,
+    format_version,
+    parse_version,
+    satisfies_range,
+)
+from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.kit.errors import Unavailable
+from swarmbus.operations.packages import downloads
+from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY, remove_unused_libraries
+from swarmbus.operations.packages.conda_runtimes import CondaRecipe, CondaRuntime, CondaSelection, get_host_platform
+
+MIRROR_HINT: Final = f"to use a mirror, set {MIRROR_VARIABLE}, or {downloads.MIRROR_VARIABLE} for {downloads.CHANNEL}"
+_MAJORS: Final = range(60)
+_LTS_NAMES: Final = {
+    **dict.fromkeys(_MAJORS[4::2], "*"),
+    10: "dubnium",
+    12: "erbium",
+    14: "fermium",
+    16: "gallium",
+    18: "hydrogen",
+    20: "iron",
+    22: "jod",
+    24: "krypton",
+    26: "lithium",
+}
+"""The code names of the LTS versions, which conda-forge doesn't record."""
+
+
+def _finish_installation(prefix: Path) -> None:
+    remove_unused_libraries(prefix)
+    # Native modules expect the headers of libuv, OpenSSL, and zlib among those of Node.js.
+    for header in prefix.glob("include/*"):
+        if header.name != "node" and not (target := prefix / "include/node" / header.name).exists():
+            header.rename(target)
+
+
+_RECIPE: Final = CondaRecipe(
+    "Node.js",
+    ("nodejs",),
+    rf"{SHARED_LIBRARY}|bin/node|lib/(node_modules/npm|ossl-modules)/.+|include/(node/|uv|openssl/|zlib|zconf).+",
+    _finish_installation,
+)
+
+
+def is_acceptable_release(wanted: str, version: Version, lts_name: str) -> bool:
+    """Return whether a release matches a range or an alias of nvm. Raises ValueError."""
+    if wanted.lower().startswith("lts"):
+        return bool(lts_name) and wanted[4:].lower() in {"", "*", lts_name.lower()}
+    return wanted in {"node", "latest", "stable", "current", "system"} or satisfies_range(version, wanted)
+
+
+def ensure_host_node(request: BuildRequest, wanted: str, local: NodeInstallation | None) -> NodeInstallation | None:
+    """Return a Node.js for builds, or None if no release matches. Raises Unavailable, or ValueError for a bad range."""
+    if local is not None and is_acceptable_release(wanted, local.version, local.lts_name):
+        return local._replace(wanted=wanted)
+    versions = [*convert_range(wanted, _MAJORS[::2]), *convert_range(wanted, _MAJORS[1::2])]
+    selection = CondaSelection(_RECIPE, versions, get_host_platform())
+    if (runtime := selection.find(request)) is None:
+        try:
+            version = choose_release(request, partial(is_acceptable_release, wanted))
+            return _check_runs(download_node(request, version))._replace(wanted=wanted) if version else None
+        except Unavailable as error:
+            runtime = selection.install_as_fallback(request, str(error))
+    return _check_runs(_describe_runtime(runtime, selection.platform))._replace(wanted=wanted)
+
+
+def ensure_portable_node(request: BuildRequest, node: NodeInstallation, architecture: str) -> NodeInstallation:
+    """Return the build's Node.js for nodes, or else an acceptable one with the same ABI. Raises Unavailable."""
+    if node.portable_architecture == architecture:
+        return node
+    major = node.version[0]
+    versions = [f"=={format_version(node.version)}", *convert_range(node.wanted, range(major, major + 1))]
+    selection = CondaSelection(_RECIPE, versions, architecture)
+    if (runtime := selection.find(request)) is None:
+        try:
+            return download_node(request, node.version, architecture)
+        except Unavailable as error:
+            runtime = selection.install_as_fallback(request, str(error))
+    return _describe_runtime(runtime, architecture)
+
+
+def convert_range(wanted: str, majors: range) -> list[str]:
+    """Return the acceptable releases of some major versions as one range in conda's syntax, or nothing if none are."""
+    # Acceptance can change only at a major version, at a version that the range names, or just after that version.
+    limits: set[Version] = {(major, 0, 0) for major in _MAJORS}
+    for text in re.findall(r"\d+(?:\.\d+)*", wanted):
+        major, minor, patch, *_ = (*parse_version(text), 0, 0)
+        limits |= {(major, minor, patch), (major, minor, patch + 1), (major, minor + 1, 0)}
+    intervals = [
+        f">={format_version(start)},<{format_version(end)}"
+        for start, end in pairwise(sorted(limits))
+        if start[0] in majors and is_acceptable_release(wanted, start, _LTS_NAMES.get(start[0], ""))
+    ]
+    return ["|".join(intervals)] if intervals else []
+
+
+def _describe_runtime(runtime: CondaRuntime, platform: str) -> NodeInstallation:
+    version = parse_version(runtime.version)
+    return NodeInstallation(runtime.prefix, runtime.prefix / "bin/node", version, platform, is_from_conda=True)
+
+
+def _check_runs(node: NodeInstallation) -> NodeInstallation:
+    """Return an installation if it runs on this host, which may lack a library. Raises Unavailable."""
+    try:
+        subprocess.run((node.executable, "--version"), capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        reason = " ".join(str(getattr(error, "stderr", "") or error).split())
+        raise Unavailable(f"Node.js {format_version(node.version)} doesn't run on this computer: {reason}") from None
+    return node

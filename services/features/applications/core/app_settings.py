@@ -1,0 +1,265 @@
+"""Turns the result of ``programs/django_probe.py`` into warnings, and into the commands and edits that end them.
+
+The result comes from the application's own process, so its types allow only short text without control characters.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from swarmbus.features.applications.detection.python import (
+    HOSTS_VARIABLE,
+    KEY_VARIABLE,
+    OVERRIDE_VARIABLE,
+    WHITENOISE_VARIABLE,
+)
+from swarmbus.features.releases.records import Fixable, HintScope, ReleaseStatus, SettingsReport
+from swarmbus.kit.model.published_addresses import PublishedAddress
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+
+SERVICES_MAX: Final = 8
+"""The number of services that a release checks. Each takes one of the user's exec sessions."""
+_HOSTS_MAX: Final = 10
+_SERVER: Final = re.compile(r"gunicorn|uvicorn|daphne|hypercorn|granian|waitress|uwsgi|manage\.py")
+_DEBUG_RISK: Final = "so error pages show source code and settings to every visitor"
+_NEW_KEY: Final = '"$(openssl rand -hex 32)"'
+
+_Flag = Literal["debug", "weak_key", "rejects_host", "needs_https", "needs_build"]
+_OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
+_REDIRECT: Final = "SECURE_SSL_REDIRECT"
+_Name = Annotated[str, Meta(pattern=r"\A[A-Za-z_][A-Za-z0-9_]{0,63}\Z")]
+_CONTROLS_BUILD: Final = re.compile(
+    r"(?i)(?:PYTHON(?!_ENV)|PIP_|UV_|NPM_|LD_)\w*|RELEASE_COMMAND|(?:PERSISTENT_)?PATHS?"
+)
+"""Variables that are never suggested. An operator's code could name one, and an admin would then run its value."""
+_Change = Annotated[str, Meta(pattern=r"\A(?:key|url|commas|spaces|json|=[A-Za-z0-9_.]{0,100})\Z")]
+_Path = Annotated[str, Meta(pattern=r"\A[\w ./:@+-]{0,200}\Z")]
+
+
+class EffectiveSettings(Struct, frozen=True, kw_only=True):
+    kind: Literal["django", "unloadable", "flask", "other"]
+    found: frozenset[_Flag] = frozenset()
+    left: frozenset[_Flag] = frozenset()
+    """The state with ``changes``."""
+    is_complete: bool = True
+    """Whether there was time to try each variable."""
+    changes: Annotated[dict[_Name, _Change], Meta(max_length=10)] = {}
+    """For each variable to set, ``=VALUE``, ``key``, ``url``, or the format of a list of hosts."""
+    locations: dict[_Name, _Path] = {}
+    script: _Path = ""
+    unapplied: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
+    empty_sqlite: _Path = ""
+    """The default database, if it is a SQLite file without content."""
+    is_saved: bool = False
+
+    def __post_init__(self) -> None:
+        if any(map(_CONTROLS_BUILD.fullmatch, self.changes)):
+            raise ValueError("a change names a variable that selects code")
+
+
+def may_run_django(spec: ServiceSpec, *, is_built: bool = False) -> bool:
+    """Return whether a release reads a service's settings. It runs no command in the images of other programs."""
+    container = spec.task.container
+    is_own = is_built or is_app_process(spec)
+    has_sign = any(map(_SERVER.search, (*container.command, *container.args))) or any(
+        each.startswith("DJANGO_") for each in container.env
+    )
+    return bool(spec.endpoint.ports) and spec.task.driver != "fake" and (is_own or has_sign)
+
+
+def has_django_command(spec: ServiceSpec) -> bool:
+    argv = (*spec.task.container.command, *spec.task.container.args)
+    return bool(spec.endpoint.ports) and any(re.search(r"\w\.[wa]sgi\b|manage\.py", each) for each in argv)
+
+
+def list_hosts(addresses: Sequence[PublishedAddress]) -> list[str]:
+    """Return the hosts that visitors use, as entries of ALLOWED_HOSTS. A port's host name replaces a node's address."""
+    named = [each for each in addresses if re.fullmatch(r"[^:]*[a-z][^:]*", each.host) and not each.node_address]
+    hosts = (f"[{each.host}]" if ":" in each.host else each.host.removeprefix("*") for each in named or addresses)
+    return list(dict.fromkeys(filter(None, hosts)))[:_HOSTS_MAX]
+
+
+def format_site_url(addresses: Sequence[PublishedAddress]) -> str:
+    ordered = sorted(addresses, key=lambda each: each.scheme != "https")
+    return next((f"{each.scheme}://{each.authority}" for each in ordered), "")
+
+
+class SettingsAdvice:
+    """The problems of one Django service, and their fix."""
+
+    def __init__(
+        self,
+        spec: ServiceSpec,
+        addresses: Sequence[PublishedAddress],
+        settings: EffectiveSettings,
+        scope: HintScope = HintScope(),
+    ) -> None:
+        self._spec, self._settings, self._name = spec, settings, spec.annotations.name
+        self._hosts, self._url = list_hosts(addresses), format_site_url(addresses)
+        self._app = shlex.quote(spec.annotations.labels.get(STACK_LABEL, "")) if is_app_process(spec) else ""
+        self._offered, self._deploy = scope.offered, scope.format_deploy_command(self._app)
+        self._variables = dict(each.partition("=")[::2] for each in spec.task.container.env)
+
+    def build_report(self) -> SettingsReport:
+        texts = {
+            "debug": f"{self._name} runs Django with DEBUG = True, {_DEBUG_RISK}",
+            "weak_key": f"{self._name} uses a SECRET_KEY from its source code, so its readers can forge signed data",
+        }
+        dangers = tuple(text for flag, text in texts.items() if flag in self._settings.found)
+        is_offered = all(flag in self._offered for flag in _OVERRIDABLE if flag in self._settings.found)
+        return SettingsReport(
+            service=self._name,
+            dangers=dangers,
+            remedy="; ".join(self.list_steps(shows_values=False)) if dangers else "",
+            hints=tuple(self.list_steps()) if dangers and not is_offered else (),
+            warnings=(*self._list_database_warnings(), *self._list_https_warnings()),
+        )
+
+    def list_steps(self, *, shows_values: bool = True) -> Iterator[str]:
+        """Yield the steps that fix all problems, in order. Without ``shows_values``, they have no current value."""
+        settings, assignments = self._settings, []
+        if command := self._format_override_command(shows_values=shows_values):
+            yield f"run `{command}`"
+            return
+        changes = {"SECRET_KEY": "key"} if "weak_key" in settings.left else {}
+        for name, change in (settings.changes | changes).items():
+            old = self._variables.get(name, "") if change in {"commas", "spaces", "json"} else ""
+            if old and (not shows_values or "{{" in old):  # `env set` would store a template as literal text.
+                yield f"add {', '.join(self._hosts)} to the variable {name}"
+            else:
+                assignments.append(f"{name}={self._format_value(change, old)}")
+        if "needs_https" in settings.left - settings.found:
+            yield "the production settings redirect to HTTPS, so first set `x-ingress: {host: NAME, tls: auto}` on port 443"
+        if assignments and not self._app:
+            yield f"set these variables in the stack file, and deploy again: {' '.join(assignments)}"
+        elif assignments and "needs_build" in settings.left - settings.found:  # Pages fail until collectstatic has run.
+            yield f"run `swarmctl env set {self._app} {' '.join(assignments)} --check-path none && {self._deploy}`"
+        elif assignments:
+            yield f"run `swarmctl env set {self._app} {' '.join(assignments)}`"
+        if edits := list(self._list_edits()):
+            reason = "no variable controls" if settings.is_complete else "no variable was found for"
+            # The probe drops a variable for DEBUG if the hosts need an edit.
+            names = [name for name, _ in edits if name != "DEBUG" or "rejects_host" not in settings.left]
+            yield f"{reason} {' or '.join(names)}, so change the settings, and deploy again"
+            yield from (text for _, text in edits)
+
+    def _format_override_command(self, *, shows_values: bool) -> str:
+        """Return one command that replaces the other steps, if those include edits and a build can override settings."""
+        settings, variables = self._settings, self._variables
+        names = [name for flag, name in _OVERRIDABLE.items() if flag in settings.left]
+        listed = self._list_overridden()
+        if not self._app or self._spec.task.driver != "process" or not set(names) - set(listed):
+            return ""
+        changes = dict(settings.changes)
+        if "SECRET_KEY" in names and not variables.get(KEY_VARIABLE):
+            changes[KEY_VARIABLE] = "key"
+        if "ALLOWED_HOSTS" in names:
+            changes[HOSTS_VARIABLE] = "commas"
+        if "DEBUG" in names and WHITENOISE_VARIABLE not in variables:
+            changes[WHITENOISE_VARIABLE] = "=1"
+        changes[OVERRIDE_VARIABLE] = "=" + ",".join(dict.fromkeys((*listed, *names)))
+        old = {name: variables.get(name, "") for name, each in changes.items() if each in {"commas", "spaces", "json"}}
+        if "needs_https" in settings.left - settings.found or any(
+            x and (not shows_values or "{{" in x) for x in old.values()
+        ):
+            return ""
+        text = " ".join(f"{name}={self._format_value(each, old.get(name, ''))}" for name, each in changes.items())
+        return f"swarmctl env set {self._app} {text} && {self._deploy}"
+
+    def _list_overridden(self) -> list[str]:
+        known = (*_OVERRIDABLE.values(), "DATABASES", _REDIRECT)
+        return [each for each in known if each in self._variables.get(OVERRIDE_VARIABLE, "")]
+
+    def _list_https_warnings(self) -> Iterator[str]:
+        if "needs_https" not in self._settings.found or not self._app:
+            return
+        lines = [
+            f"{self._name} redirects every request to HTTPS ({_REDIRECT}), but none of its ports has a certificate",
+            "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and then:",
+            "    1. once for the cluster, accept the terms of Let's Encrypt with `swarmctl cluster update "
+            "--acme-contact EMAIL --acme-directory https://acme-v02.api.letsencrypt.org/directory`",
+            f"    2. if there is no stack file, create one with `{self._deploy} --print --output stack.yaml`",
+            "    3. in it, give the port `published: 443` and `x-ingress: {host: NAME, tls: auto}`, and deploy again",
+        ]
+        # The command for another problem also sets the variable, and a setup no longer changes it afterward.
+        if self._spec.task.driver == "process" and self._settings.found.isdisjoint(_OVERRIDABLE):
+            names = ",".join(dict.fromkeys((*self._list_overridden(), _REDIRECT)))
+            lines += (
+                "  hint: to try it without HTTPS, so that anyone on the network can read passwords and cookies, run:",
+                f"    swarmctl env set {self._app} {OVERRIDE_VARIABLE}={names} && {self._deploy}",
+            )
+        yield "\n".join(lines)
+
+    def _format_value(self, change: str, old: str) -> str:
+        if change == "key":
+            return _NEW_KEY
+        if change == "json":
+            return shlex.quote(json.dumps([*re.findall(r"""["']([^"']+)["']""", old), *self._hosts]))
+        if mark := {"commas": ",", "spaces": " "}.get(change):
+            return shlex.quote(mark.join(filter(None, (old, *self._hosts))))
+        return shlex.quote(self._url if change == "url" else change[1:])
+
+    def _list_edits(self) -> Iterator[tuple[str, str]]:
+        lines: dict[_Flag, tuple[str, str]] = {
+            "debug": ("DEBUG", "write `DEBUG = False`"),
+            "rejects_host": ("ALLOWED_HOSTS", f"add {', '.join(map(json.dumps, self._hosts))} to ALLOWED_HOSTS"),
+            "weak_key": ("SECRET_KEY", 'write `import os; SECRET_KEY = os.environ["SECRET_KEY"]`'),
+        }
+        for name, line in (each for flag, each in lines.items() if flag in self._settings.left):
+            location = self._settings.locations.get(name)
+            yield name, f"in {shlex.quote(location) if location else 'the settings'}, {line}"
+
+    def _list_database_warnings(self) -> Iterator[str]:
+        settings = self._settings
+        script = shlex.quote(settings.script or "manage.py")
+        migrate = f"run `swarmctl exec {self._name} python {script} migrate`"
+        if settings.empty_sqlite and not settings.is_saved:
+            fix = "put it on a volume, or use a database server"
+            if self._app:
+                fix = f"run `{self._deploy} --setup`, which offers a database server or a volume"
+            hint = "" if Fixable.SQLITE in self._offered else f"\n  hint: if the application stores data, {fix}"
+            yield (
+                f"the database of {self._name} is the SQLite file {shlex.quote(settings.empty_sqlite)}, which has no "
+                f"tables and is lost whenever a task is replaced{hint}"
+            )
+        elif settings.empty_sqlite:
+            yield f"the database of {self._name} has no tables\n  hint: {migrate}"
+        elif settings.unapplied:
+            yield f"the database of {self._name} has unapplied migrations ({settings.unapplied})\n  hint: {migrate}"
+
+
+def judge_debug_page(spec: ServiceSpec, response: bytes) -> SettingsReport | None:
+    """Return the report for a response that only Django's debug mode or Werkzeug's debugger sends."""
+    name, app = spec.annotations.name, shlex.quote(spec.annotations.labels.get(STACK_LABEL, ""))
+    if b"<code>DEBUG = True</code>" in response:
+        danger = f"{name} runs Django with DEBUG = True, {_DEBUG_RISK}"
+        fix = "set DEBUG = False and ALLOWED_HOSTS in the settings, and deploy again"
+    elif b"EVALEX" in response:
+        danger = f"{name} serves Werkzeug's debugger, so error pages show source code and a console to every visitor"
+        fix = "remove debug=True, --debug, or FLASK_DEBUG from the application, and deploy again"
+        variables = dict(each.partition("=")[::2] for each in spec.task.container.env)
+        if is_app_process(spec) and variables.get("FLASK_DEBUG", "").lower() not in {"", "0", "false", "no"}:
+            fix = f"run `swarmctl env set {app} FLASK_DEBUG=0`"
+    else:
+        return None
+    return SettingsReport(service=name, dangers=(danger,), remedy=fix, hints=(fix,))
+
+
+def format_reports(status: ReleaseStatus) -> Iterator[str]:
+    """Yield the lines that end a command's output. The dangers come last."""
+    reports = [each for each in status.settings if each.service not in status.undone]
+    yield from (f"warning: {warning}" for each in reports for warning in each.warnings)
+    for report in (each for each in reports if each.dangers):
+        yield f"\nWARNING: {report.service} is not safe to expose"
+        yield from (f"  - {danger}" for danger in report.dangers)
+        hints = [f"  hint: {hint}" for hint in report.hints]
+        printed = {note for each in status.errors if each.service == report.service for note in each.notes}
+        yield from ["  hint: the steps under the error above fix this too"] if hints and {*hints} <= printed else hints

@@ -1,0 +1,239 @@
+"""Recognizes the errors of database drivers and of configuration libraries in an application's output.
+
+The output is untrusted, so every name that is extracted from it has a limited length and no shell syntax. The leader
+runs these patterns, so a repetition that can start at many places in a line has an upper limit.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from swarmbus.features.applications.detection.needs.model import DatabaseKind
+from swarmbus.features.applications.detection.needs.variable_names import is_variable_name
+
+MISSING_VARIABLES_MAX: Final = 20
+
+_REMOVED_FROM_PYTHON: Final = {
+    re.compile(
+        r"No module named '(?:imp|distutils|asyncore|asynchat|smtpd)'|has no attribute '(?:ImpImporter|SafeConfigParser)'"
+    ): "3.11",
+    re.compile(
+        r"No module named '(?:cgi|cgitb|crypt|imghdr|sndhdr|audioop|pipes|telnetlib|uu|xdrlib|lib2to3)'"
+    ): "3.12",
+    re.compile(r"module '(?:pkgutil|ast)' has no attribute|cannot import name '\w+' from '(?:pkgutil|ast)'"): "3.12",
+}
+"""The errors about removed parts of the standard library, each with a version that has them."""
+_NEW_PYTHON_PACKAGE: Final = re.compile(r"/python3\.(?:1[3-9]|[2-9]\d)/site-packages/")
+_INCOMPATIBILITY: Final = re.compile(r"(?m)^(?:[\w.]+\.)?(?:Attribute|Import|Name|Type|PydanticUser|Config)Error: ")
+_PORTS: Final = {
+    DatabaseKind.POSTGRES: "5432",
+    DatabaseKind.REDIS: "6379",
+    DatabaseKind.MYSQL: "3306",
+    DatabaseKind.MONGODB: "27017",
+}
+_PORT_PATTERNS: Final = {kind: re.compile(rf"(?:[:.`]|port |', ){port}(?![\d.]\d|\d)") for kind, port in _PORTS.items()}
+_CONNECTION_FAILURE: Final = re.compile(
+    r"(?i)ECONNREFUSED|ENOTFOUND|EAI_AGAIN|connection refused|connect call failed|can't (?:reach|connect)"
+    r"|could not connect|connection (?:to server .{0,400})?failed|error -?\d+ connecting|cannot assign requested address"
+    r"|no such host|name or service not known|failure in name resolution|no such file or directory"
+)
+_UNKNOWN_HOST: Final = re.compile(
+    r"""(?:could not translate host name|failed to resolve host|Unknown (?:MySQL )?server host|ENOTFOUND|EAI_AGAIN"""
+    r"""|\blookup|Can't reach database server at|Error -\d connecting to|MySQL server on) ["'`]?([\w-]{1,63})(?![\w.-])"""
+)
+"""Matches only a name without dots, as a Compose service has."""
+_HOST_KINDS: Final = {
+    re.compile(r"redis|valkey|cache"): DatabaseKind.REDIS,
+    re.compile(r"mysql|maria"): DatabaseKind.MYSQL,
+    re.compile(r"mongo"): DatabaseKind.MONGODB,
+    re.compile(r"postgres|pgsql|database|(?:^|[_-])(?:db|pg)(?:$|[_-])"): DatabaseKind.POSTGRES,
+}
+_DRIVERS: Final = {
+    DatabaseKind.MYSQL: re.compile(r"(?i)mysql|mariadb"),
+    DatabaseKind.MONGODB: re.compile(r"(?i)mongo"),
+    DatabaseKind.POSTGRES: re.compile(r"psycopg|asyncpg|node_modules/pg"),
+}
+_NO_ADDRESS: Final = {
+    DatabaseKind.POSTGRES: (
+        re.compile(
+            r"settings\.DATABASES is improperly configured|SASL: .{0,100}client password must be a string"
+            r"|Either 'SQLALCHEMY_DATABASE_URI' or|Expected string or URL object, got None"
+            r"|Could not parse (?:SQLAlchemy|rfc1738) URL from (?:string ''|given URL string)"
+            r"|no PostgreSQL user name specified|Knex: Timeout acquiring a connection|SequelizeConnectionRefusedError"
+            r"|AggregateError[\s\S]{0,600}node_modules/pg(?:-pool)?/"
+            r"|asyncpg/connect_utils(?:(?!asyncpg/connect_utils)[\s\S]){0,3000}socket\.gaierror"
+        )
+    ),
+    DatabaseKind.REDIS: re.compile(r"\[ioredis\] Unhandled error event: AggregateError|MaxRetriesPerRequestError"),
+    DatabaseKind.MYSQL: re.compile(r"Can't connect to (?:local )?(?:MySQL )?server (?:on|through socket)"),
+    DatabaseKind.MONGODB: re.compile(
+        r"The `uri` parameter to `openUri\(\)` must be a string|Mongo\w*ServerSelectionError"
+    ),
+}
+"""The errors that don't include the port."""
+_NAME: Final = r"([A-Z][A-Z0-9_]{1,63})"
+_MISSING_VARIABLE: Final = (
+    re.compile(rf"""(?m)^.{{0,80}}KeyError: ['"]{_NAME}['"]"""),
+    re.compile(rf"UndefinedValueError: {_NAME} not found"),
+    re.compile(rf"Set the {_NAME} environment variable"),
+    re.compile(
+        rf"""(?i:environment variable not found|missing (?:required )?env(?:ironment)? var(?:iable)?):? ["'`]?{_NAME}\b"""
+    ),
+    re.compile(rf"""(?i:environment variable) ["'`]?{_NAME}["'`]? (?:is )?(?:not set|not defined|missing|required)"""),
+    re.compile(
+        rf"""\b{_NAME}["'`]? (?:env(?:ironment)? var(?:iable)? )?(?:is not set|is required|must be set|is missing)"""
+    ),
+    re.compile(rf"The {_NAME} setting must not be empty"),
+    re.compile(rf'Configuration key "{_NAME}" does not exist'),
+    re.compile(rf"Cannot resolve environment variable: {_NAME}"),
+    re.compile(rf"env must have required property '{_NAME}'"),
+    re.compile(rf"""\b{_NAME}"?: \[\s*['"](?:Required|Invalid input: expected \w+, received undefined)"""),
+    re.compile(rf"""(?:received"?: ['"]undefined['"],|"invalid_type",)\s*"?path"?: \[\s*['"]{_NAME}['"]"""),
+)
+_PYDANTIC_FIELD: Final = re.compile(r"(?m)^([A-Za-z]\w{1,63})\n +[Ff]ield required")
+_ENVALID_SECTION: Final = re.compile(r"Missing environment variables:\n((?: +\w+: .*\n?)+)")
+_ENVALID_NAME: Final = re.compile(rf"(?m)^ +{_NAME}:")
+_MIGRATIONS: Final = {
+    re.compile(r"django[./]db"): "python manage.py migrate --noinput",
+    re.compile(r"(?i)prisma"): "npx prisma migrate deploy",
+    re.compile(r"flask_sqlalchemy|flask[./]app"): "flask db upgrade",
+    re.compile(r"sqlalchemy"): "alembic upgrade head",
+    re.compile(r"(?i)sequelize"): "npx sequelize-cli db:migrate",
+    re.compile(r"(?i)drizzle"): "npx drizzle-kit migrate",
+    re.compile(r"(?i)knex"): "npx knex migrate:latest",
+}
+_FAILED_MIGRATION: Final = re.compile(
+    r"""File "[^"]{0,400}/(?:management/commands/migrate|alembic/command|flask_migrate/__init__)\.py", line"""
+    r"|^Error: P30\d\d$|^migration failed with error: |^FAILED: (?:Can't locate revision|Multiple head|Target database)"
+    r"|^CommandError: Conflicting migrations|^ERROR \[flask_migrate\] Error: "
+)
+_ERROR_LINE: Final = re.compile(
+    r"Traceback \(most recent call last\)|[\w.]{0,100}(?:Error|ERROR|FAILED)(?: \[\w{1,60}\])?: |npm (?:ERR!|error) "
+    r"|\w{0,2}sh: .{0,200}not found$|\S{0,200}: can't open file "
+)
+_SERVER_START: Final = re.compile(
+    r"(?i)listening|running (?:on|at)|serving|start(?:ing|ed) \S{0,20} ?(?:server|gunicorn)"
+)
+_MIGRATE_COMMAND: Final = re.compile(r"migrat|(?:db|alembic)[ :](?:upgrade|push)|(?:init|create)[_-]?db")
+_MISSING_DRIVER: Final = re.compile(
+    r"""(?:No module named|Cannot find (?:module|package)|Error loading|Please install) ['"]?"""
+    r"(psycopg2|psycopg|asyncpg|MySQLdb|pymysql|pymongo|redis|ioredis|pg|mysql2|mongodb|mongoose)(?![\w./-])"
+)
+_PACKAGES: Final = {"psycopg2": "psycopg2-binary", "psycopg": "psycopg[binary]", "MySQLdb": "mysqlclient"}
+_DENIED_EXTENSION: Final = re.compile(r'permission denied to create extension "(\w[\w-]{0,62})"')
+_UNAVAILABLE_EXTENSION: Final = re.compile(r'extension \\?"([\w-]{1,63})\\?" is not available')
+_EXTENSION_OBJECTS: Final = {
+    r'type "(?:public\.)?vector"': "vector",
+    r'type "(?:public\.)?citext"': "citext",
+    r'type "(?:public\.)?hstore"': "hstore",
+    r'type "(?:public\.)?ltree"': "ltree",
+    r"function (?:public\.)?uuid_generate_v\w+\(\)": "uuid-ossp",
+    r'operator class "gi(?:n|st)_trgm_ops"|function similarity\([^()]*\)': "pg_trgm",
+    r"function (?:gen_salt|gen_random_bytes|digest)\([^()]*\)": "pgcrypto",
+    r"function unaccent\([^()]*\)": "unaccent",
+}
+_MISSING_OBJECTS: Final = {re.compile(f"(?:{each}) does not exist"): name for each, name in _EXTENSION_OBJECTS.items()}
+
+
+class Unreachable(NamedTuple):
+    """A database server for which an application has no address, or only its developer's."""
+
+    kind: DatabaseKind
+    host: str = ""
+    """The name that can't be resolved, if any."""
+
+
+def find_unreachable_servers(text: str) -> list[Unreachable]:
+    found: dict[DatabaseKind, Unreachable] = {}
+    driver = next((kind for kind, pattern in _DRIVERS.items() if pattern.search(text)), DatabaseKind.POSTGRES)
+    for line in text.splitlines():
+        match = _UNKNOWN_HOST.search(line)
+        host = match[1] if match and match[1] != "localhost" else ""
+        kind = _find_kind_by_port(line) if _CONNECTION_FAILURE.search(line) else None
+        if kind := kind or _find_kind_by_host(host, driver):
+            found.setdefault(kind, Unreachable(kind, host))
+    kinds = [kind for kind, pattern in _NO_ADDRESS.items() if pattern.search(text)]
+    # Django, SQLAlchemy, Knex, and Sequelize report the same error for any kind of server.
+    if found.keys() - {DatabaseKind.REDIS} or DatabaseKind.MYSQL in kinds:
+        kinds = [each for each in kinds if each is not DatabaseKind.POSTGRES]
+    return [*found.values(), *(Unreachable(each) for each in kinds if each not in found)]
+
+
+def _find_kind_by_port(line: str) -> DatabaseKind | None:
+    return next((kind for kind, pattern in _PORT_PATTERNS.items() if pattern.search(line)), None)
+
+
+def _find_kind_by_host(host: str, driver: DatabaseKind) -> DatabaseKind | None:
+    kind = next((kind for pattern, kind in _HOST_KINDS.items() if pattern.search(host.lower())), None)
+    return driver if kind is DatabaseKind.POSTGRES else kind
+
+
+def has_connection_failure(text: str, port: str) -> bool:
+    return any(port in re.findall(r"\w+", line) and _CONNECTION_FAILURE.search(line) for line in text.splitlines())
+
+
+def find_missing_variables(text: str) -> list[str]:
+    names = [name for pattern in _MISSING_VARIABLE for name in pattern.findall(text)]
+    if re.search(r"validation errors? for \w*(?:Settings|Config)", text):
+        names += map(str.upper, _PYDANTIC_FIELD.findall(text))
+    for section in _ENVALID_SECTION.findall(text):
+        names += _ENVALID_NAME.findall(section)
+    return [*filter(is_variable_name, dict.fromkeys(names))][:MISSING_VARIABLES_MAX]
+
+
+def has_missing_table(text: str) -> bool:
+    """Return whether a database server lacks a table. SQLite's error doesn't count."""
+    return bool(
+        re.search(
+            r"""relation \\?"\S+" does not exist|The table `\S+` does not exist|Table '\S+' doesn't exist""", text
+        )
+    )
+
+
+def has_failed_migration(command: str, lines: Sequence[str]) -> bool:
+    """Return whether a task's output shows that a migration failed, although its shell ``command`` has continued."""
+    if re.search(r"\b(?:until|while)\b", command):  # A later attempt has succeeded.
+        return False
+    if any(map(_FAILED_MIGRATION.search, lines)):
+        return True
+    *ignored, _ = re.split(r";|\|\|", command)
+    start = next((index for index, line in enumerate(lines) if _SERVER_START.search(line)), len(lines))
+    return any(map(_MIGRATE_COMMAND.search, ignored)) and any(map(_ERROR_LINE.match, lines[:start]))
+
+
+def guess_migration(text: str) -> str:
+    """Return the usual migration command of the library that reported an error, or an empty string."""
+    return next((command for pattern, command in _MIGRATIONS.items() if pattern.search(text)), "")
+
+
+def find_missing_driver(text: str) -> str:
+    """Return the package of a driver that failed to load, or an empty string."""
+    if "Error loading psycopg2 or psycopg module" in text:
+        return _PACKAGES["psycopg"]
+    if "Postgres package has not been found installed" in text:
+        return "pg"
+    modules = _MISSING_DRIVER.findall(text)
+    return _PACKAGES.get(modules[-1], modules[-1]) if modules else ""
+
+
+def find_unavailable_extension(text: str) -> str:
+    return found[1] if (found := _UNAVAILABLE_EXTENSION.search(text)) else ""
+
+
+def find_missing_extensions(text: str) -> Iterator[str]:
+    text = text.replace('\\"', '"')
+    yield from _DENIED_EXTENSION.findall(text)
+    yield from (name for pattern, name in _MISSING_OBJECTS.items() if pattern.search(text))
+
+
+def find_older_python(text: str) -> str:
+    """Return a Python version that may not have an error of a recent one, or an empty string."""
+    if version := next((each for pattern, each in _REMOVED_FROM_PYTHON.items() if pattern.search(text)), ""):
+        return version
+    traceback = text.rpartition("Traceback (most recent call last)")[2]
+    last_frame = traceback.rpartition('  File "')[2]
+    is_in_package = _NEW_PYTHON_PACKAGE.search(last_frame.partition("\n")[0]) and _INCOMPATIBILITY.search(last_frame)
+    # A request's traceback has no module's frame, apart from that of the server's own script.
+    return "3.12" if is_in_package and re.search(r'\.py", line \d+, in <module>', traceback) else ""

@@ -1,0 +1,121 @@
+"""Defines the inputs and the results of the comparison between an application's needs and what it has."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.records import Fixable
+
+FIXABLE_DATABASES: Final = {DatabaseKind.POSTGRES: Fixable.POSTGRES, DatabaseKind.REDIS: Fixable.REDIS}
+
+
+class KnownDatabase(NamedTuple):
+    """A managed database that exists, or that the deployment creates anyway."""
+
+    name: str
+    kind: DatabaseKind
+    prefix: str = ""
+    """The prefix of its variables, or an empty string if the application isn't attached to it."""
+    variables: tuple[str, ...] = ()
+    """The names of the variables that the attachment sets."""
+    is_own: bool = False
+    """Whether it belongs to the application's stack."""
+    is_trusted: bool = False
+    """Whether it can be attached without the user naming it. An operator may have prepared one for an admin."""
+    is_for_preview: bool = False
+    """Whether the deployment of a preview creates it, or attaches a database of the preview in its place."""
+
+
+class AppState(NamedTuple):
+    """The state of an application, in its files and in the cluster."""
+
+    name: str
+    environment: Mapping[str, str] = MappingProxyType({})
+    """The variables of its processes, without those of attachments."""
+    defaults: Collection[str] = ()
+    """The variables whose values are only a manifest's defaults, which an attachment replaces."""
+    secrets: Collection[str] = ()
+    """The names of the secrets that its processes mount."""
+    databases: tuple[KnownDatabase, ...] = ()
+    servers: Collection[DatabaseKind] = ()
+    """The database servers that run as ordinary services of its stack."""
+    service_names: Collection[str] = ()
+    has_stack_file: bool = False
+    is_native: bool = True
+    """Whether all of its processes are native ones that can write to their directory."""
+    has_release_job: bool = False
+    has_mounts: bool = False
+    """Whether its stack file gives a process a volume or a directory of the host."""
+    has_volumes: bool = False
+    """Whether its processes have written to volumes, even before ``stack rm``."""
+    persistent_paths: tuple[str, ...] = ()
+    unsaved_files: tuple[str, ...] = ()
+    """The entries of ``PERSISTENT_PATHS`` that would keep the SQLite files of its running tasks."""
+    has_unsaved_data: bool = False
+    """Whether a running task has a SQLite file outside its volumes, even one that no entry can keep."""
+    has_processes: bool = False
+    has_worked: bool = False
+    """Whether a deployed version may have had users. False until the first deployment succeeds."""
+    is_preview: bool = False
+    can_create_databases: bool = True
+    host: str = ""
+    """The host at which the deployment reports and checks the site, if it has exactly one."""
+    url: str = ""
+    chosen_port: int = 0
+    """The port in ``url``, if it is free and not yet the application's."""
+
+    @property
+    def has_unused_volume(self) -> bool:
+        """Whether it has volumes, and this deployment mounts none, as after ``stack rm``."""
+        return self.has_volumes and not (self.persistent_paths or self.has_mounts)
+
+
+class DatabaseSetup(NamedTuple):
+    """A database to attach, which is first created unless it exists."""
+
+    name: str
+    need: DatabaseNeed
+    prefix: str = ""
+    """The prefix of an existing attachment, which only gets more variables."""
+
+
+class SetupItem(NamedTuple):
+    """One thing that an application lacks."""
+
+    subject: str
+    reason: str
+    remedy: str = ""
+    """A command, or other instructions. Empty if only ``deploy --setup`` can do it."""
+    values: Mapping[str, str] = MappingProxyType({})
+    """The variables to store."""
+    secrets: Mapping[str, str] = MappingProxyType({})
+    """The format of each secret to generate, by variable name."""
+    database: DatabaseSetup | None = None
+    is_declared: bool = False
+    """Whether a manifest requests it for this deployment, so that it needs no acceptance."""
+    warning: str = ""
+    """A consequence that the user must know before accepting."""
+    is_urgent: bool = False
+    """Whether its remedy must come first, because any other one restarts the tasks, which deletes data."""
+    fixes: tuple[Fixable, ...] = ()
+    """The problems of a running application that its variables end."""
+
+    @property
+    def is_automatic(self) -> bool:
+        return bool(self.values or self.secrets or self.database)
+
+
+class SetupPlan(NamedTuple):
+    items: tuple[SetupItem, ...] = ()
+    notes: tuple[str, ...] = ()
+    """Lines about things that the application can do without."""
+    closing_notes: tuple[str, ...] = ()
+    """The notes that the deployment repeats at its end."""
+
+
+def format_env_command(app: str, values: Mapping[str, str]) -> str:
+    return " ".join((f"swarmctl env set {app}", *(f"{name}={shlex.quote(value)}" for name, value in values.items())))

@@ -1,0 +1,279 @@
+"""Compares an application's needs with its state, and returns the missing items with their commands.
+
+Invariant: an item never replaces the value of a variable that is set, even to an empty string.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from swarmbus.features.applications.core.setup.databases import names_sqlite_file, plan_databases
+from swarmbus.features.applications.core.setup.model import (
+    FIXABLE_DATABASES,
+    AppState,
+    SetupItem,
+    SetupPlan,
+    format_env_command,
+)
+from swarmbus.features.applications.core.setup.placeholders import RANDOM, find_placeholder
+from swarmbus.features.applications.detection.manifests.model import AppManifest
+from swarmbus.features.applications.detection.needs.model import (
+    AppNeeds,
+    DataPath,
+    Migration,
+    VariableNeed,
+    VariableRole,
+)
+from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
+from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
+from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT
+from swarmbus.features.releases.records import Fixable
+from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
+
+FERNET: Final = "fernet"
+VARIABLES_MAX: Final = 100
+"""The number of needed variables that are considered."""
+_NAMES_MAX: Final = 8
+_ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
+_HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME", "MAIN_SITE_HOSTS"})
+"""The variables that are compared with the whole Host header, as Flask does."""
+_OVERRIDDEN: Final = {"DEBUG": Fixable.DEBUG, "SECRET_KEY": Fixable.KEY, "ALLOWED_HOSTS": Fixable.HOST}
+_GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 32 | tr +/ -_"}
+
+
+def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> SetupPlan:
+    """Return an application's missing items. The plan of a complete application is empty."""
+    variables = _select_unset(needs.variables, manifest.needs, state)
+    required = {each.name for each in variables if each.is_required}
+    databases = plan_databases(needs, manifest.databases, required, state)
+    variables = [each for each in variables if each.name not in databases.variables]
+    if state.has_worked or state.has_stack_file or not state.is_native:  # Its port may be reachable as it is.
+        variables = [each for each in variables if each.name not in {FIXED_PORT, LISTEN_ON_ALL}]
+    declared = set() if state.has_worked else {each.name for each in manifest.needs}
+    wanted = [x for x in variables if x.is_required or (x.name in declared and x.role is not VariableRole.OTHER)]
+    has_old_data = not state.has_worked and (state.has_volumes or any(each.is_own for each in state.databases))
+    planned = [(x, _plan_variable(x, state, is_declared=x.name in declared, has_old_data=has_old_data)) for x in wanted]
+    has_chosen_file = names_sqlite_file(state.environment.values()) and not state.has_unused_volume
+    uses_default_files = not databases.uses_server and not has_chosen_file
+    files = needs.sqlite_files if uses_default_files else ()
+    has_database = databases.uses_server or has_chosen_file or bool(files) or state.has_unsaved_data
+    items = (
+        *databases.items,
+        *(item._replace(fixes=_list_fixes(need)) for need, item in planned if item is not None),
+        *_plan_migration(needs.migration, state, has_own_data=databases.is_own),
+        *_plan_storage(files, _select_data_paths(needs.data_paths, state, has_database=has_database), state),
+        *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
+    )
+    notes = databases.notes if items or not state.has_worked else []
+    if items and (optional := [each.name for each in variables if each not in wanted]):
+        notes.append(f"optional variables: {_format_names(optional)}")
+    if unreal := [name for name, value in state.environment.items() if value.startswith(RANDOM)]:
+        notes.append(f"warning: placeholders to replace with `swarmctl env set`: {_format_names(unreal)}")
+    generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
+    if generated and has_old_data and not state.has_processes:
+        notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
+    return SetupPlan(
+        tuple(sorted(items, key=lambda each: not each.is_urgent)),
+        (*notes, *(f"warning: {each}" for each in (*needs.warnings, *needs.vulnerabilities))),
+        tuple(f"warning: {each}" for each in needs.vulnerabilities),
+    )
+
+
+def list_offered(items: Sequence[SetupItem], *, can_keep_files: bool) -> tuple[str, ...]:
+    """Return the problems that a setup of these items fixes.
+
+    ``can_keep_files`` is set if a setup adds a volume for the SQLite files that it finds in running tasks.
+    """
+    offered = [problem for each in items for problem in each.fixes]
+    kinds = {each.database.need.kind for each in items if each.database}
+    offered += (problem for kind, problem in FIXABLE_DATABASES.items() if kind in kinds)
+    # The command of a manual item precedes the setup, and its restart would delete the files.
+    if can_keep_files and items and all(each.is_automatic for each in items):
+        offered.append(Fixable.SQLITE)
+    return tuple(dict.fromkeys(each.value for each in offered))
+
+
+def _list_fixes(need: VariableNeed) -> tuple[Fixable, ...]:
+    if need.name == OVERRIDE_VARIABLE:
+        return tuple(problem for name, problem in _OVERRIDDEN.items() if name in need.value.split(","))
+    if need.role is VariableRole.PRODUCTION:
+        return () if need.name in {WHITENOISE_VARIABLE, FIXED_PORT, LISTEN_ON_ALL} else (Fixable.DEBUG,)
+    if need.role is VariableRole.SECRET:
+        return (Fixable.KEY,) if "SECRET" in need.name else ()
+    return (Fixable.HOST,)
+
+
+def _select_unset(
+    detected: Sequence[VariableNeed], declared: Sequence[VariableNeed], state: AppState
+) -> list[VariableNeed]:
+    """Return one need for each variable that isn't set. The code may show a value for one that a manifest only lists."""
+    mounted = {re.sub(r"\W", "_", each.upper()) for each in state.secrets}
+    by_name: dict[str, list[VariableNeed]] = {}
+    for need in (*declared, *detected):
+        is_set = any(each in state.environment for each in (need.name, f"{need.name}_FILE"))
+        if is_printable_name(need.name) and not is_set and need.name not in {*mounted, *_ASSIGNED_BY_CLUSTER}:
+            by_name.setdefault(need.name, []).append(need)
+    chosen = (
+        min(same, key=lambda each: (each.role is VariableRole.OTHER, not each.is_required))._replace(
+            is_required=any(each.is_required for each in same)
+        )
+        for same in by_name.values()
+    )
+    return sorted(chosen, key=lambda each: not each.is_required)[:VARIABLES_MAX]
+
+
+def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, has_old_data: bool) -> SetupItem | None:
+    """Return the item that sets a variable, or None if only the user knows the value."""
+    name = need.name
+    if need.role is VariableRole.SECRET and need.value in _GENERATORS:
+        warning = _describe_lost_key(name) if has_old_data else ""
+        if state.has_worked:
+            warning = (
+                f"a new {name} replaces the key that {state.name} uses now, which ends its sessions, and makes "
+                "everything that it signed or encrypted invalid"
+            )
+        return SetupItem(
+            name,
+            f"a secret key in {need.source}",
+            f'swarmctl env set {state.name} {name}="$({_GENERATORS[need.value]})"',
+            secrets={name: need.value},
+            is_declared=is_declared and not warning,
+            warning=warning,
+        )
+    if need.role is VariableRole.PRODUCTION:
+        values = {name: need.value}
+        reason = f"{need.source} needs it in production"
+        item = SetupItem(name, reason, format_env_command(state.name, values), warning=need.warning)
+        return item._replace(values=values, is_declared=is_declared) if need.is_automatic else item
+    if need.role is not VariableRole.HOST or not state.host:
+        return None
+    template = need.value or "{host}"
+    has_port = "{url}" in template or name in _HOSTS_WITH_PORT
+    host = state.url.split("/")[2] if name in _HOSTS_WITH_PORT else state.host
+    values = {name: template.replace("{host}", host).replace("{url}", state.url)}
+    command = format_env_command(state.name, values)
+    if has_port and state.chosen_port:
+        # The command would be outdated as soon as a deployment without that port gets another one.
+        values[PUBLISHED_PORT], command = str(state.chosen_port), ""
+    return SetupItem(name, f"the site's address in {need.source}", command, values, is_declared=is_declared)
+
+
+def _describe_lost_key(names: str) -> str:
+    return (
+        f"the cluster has data from an earlier deployment, and anything in it that was encrypted with an earlier "
+        f"{names} is unreadable with a new one; if you have the earlier value, set it with `swarmctl env set`"
+    )
+
+
+def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[SetupItem]:
+    """Yield the variables that only the user knows. Those of other services get a command that does without them."""
+    found = {each.name: value for each in needs if (value := find_placeholder(each.name)) is not None}
+    if own := [each for each in needs if each.name not in found]:
+        yield SetupItem(*_describe_unknown(own), format_env_command(state.name, {each.name: "VALUE" for each in own}))
+    if not found:
+        return
+    values = {name: value for name, value in found.items() if value != RANDOM}
+    keys = {name: value for name, value in found.items() if value == RANDOM}
+    words = (format_env_command(state.name, values), *(f'{x}="{RANDOM}$({_GENERATORS[""]})"' for x in keys))
+    subject, reason = _describe_unknown([each for each in needs if each.name in found])
+    warning = f"the features that use {_format_names(list(found))} won't work until you replace the placeholders"
+    item = SetupItem(subject, reason, " ".join(words), warning=warning)
+    # A site that has users must not lose a feature to a setup that runs with every deployment.
+    yield item if state.has_worked else item._replace(values=values, secrets=keys)
+
+
+def _format_names(names: Sequence[str]) -> str:
+    more = f", and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
+    return ", ".join(names[:_NAMES_MAX]) + more
+
+
+def _describe_unknown(needs: Sequence[VariableNeed]) -> tuple[str, str]:
+    sources = [*dict.fromkeys(each.source for each in needs)]
+    reason = f"required by {', '.join(sources[:2])}{' and other files' if sources[2:] else ''}"
+    return ", ".join(each.name for each in needs), reason
+
+
+def _plan_migration(migration: Migration | None, state: AppState, *, has_own_data: bool) -> Iterator[SetupItem]:
+    if migration is None or state.has_release_job or RELEASE_COMMAND in state.environment:
+        return
+    if state.has_stack_file:
+        command = json.dumps(["sh", "-c", migration.command]).replace("$", "$$")
+        lines = (
+            "add a service named release to the stack file, like the others but without ports, and with:",
+            f"  command: {command}",
+            "  deploy: {mode: replicated-job, restart_policy: {condition: none}}",
+        )
+        yield SetupItem("a migration", migration.source, "\n".join(lines))
+    else:
+        values = {RELEASE_COMMAND: migration.command}
+        item = SetupItem("a migration", migration.source, format_env_command(state.name, values), values)
+        if migration.warning:
+            item = item._replace(values={}, warning=migration.warning)
+        if state.is_preview and not has_own_data:
+            warning = "this preview may use another deployment's database, which the migration would change"
+            item = item._replace(values={}, warning=warning)
+        yield item
+
+
+def _select_data_paths(paths: Sequence[DataPath], state: AppState, *, has_database: bool) -> list[DataPath]:
+    """Return the places that need a volume, each with its unset variables. A database that is in use is never moved."""
+    selected = []
+    for each in () if state.has_stack_file or state.environment.get(PERSISTENT_PATHS) == "" else paths:
+        unset = {name: value for name, value in each.variables.items() if name not in state.environment}
+        is_elsewhere = any(state.environment.get(name, value) != value for name, value in each.variables.items())
+        is_replaced = has_database and names_sqlite_file(unset.values())
+        if not (is_elsewhere or is_replaced or is_covered(each.path, state.persistent_paths)):
+            selected.append(each._replace(variables=unset))
+    return selected
+
+
+def _plan_storage(sqlite_files: Sequence[str], places: Sequence[DataPath], state: AppState) -> Iterator[SetupItem]:
+    """Yield the volumes. Only the user may move the data of an application that may already have some."""
+    moved = [each for each in places if each.variables and (state.has_worked or state.has_volumes)]
+    items = list(_plan_files(sqlite_files, [each for each in places if each not in moved], state))
+    yield from items
+    if moved and not items:  # Both would set the same variable.
+        (item,) = _plan_files((), moved, state)
+        warning = f"{state.name} would no longer see the data that it has stored elsewhere"
+        yield item._replace(values={}, warning=warning)
+
+
+def _plan_files(sqlite_files: Sequence[str], places: Sequence[DataPath], state: AppState) -> Iterator[SetupItem]:
+    """Yield the volume for the files that running tasks have, and for those that the application would create."""
+    stored = state.environment.get(PERSISTENT_PATHS)
+    # Only the tasks show where a container has its files, or whether a stack file's volume has them.
+    expected = () if state.has_mounts or not state.is_native else sqlite_files
+    valid = (format_entry(x, is_file=True) for x in expected if PATH_PATTERN.fullmatch(x) and _is_relative(x))
+    paths = [x for x in dict.fromkeys((*valid, *state.unsaved_files)) if not is_covered(x, state.persistent_paths)]
+    directories = list(dict.fromkeys(each.path for each in places))
+    paths = [*(each for each in paths if not is_covered(each, directories)), *directories]
+    if not paths or stored == "":
+        return
+    subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
+    values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
+    values |= {name: value for each in places for name, value in each.variables.items()}
+    if places:
+        reason = f"{places[0].source}; {reason}"
+    command = format_env_command(state.name, values)
+    if state.has_unused_volume:
+        reason = "its volume from an earlier deployment is unused until then"
+    if state.has_unsaved_data or state.has_unused_volume or (places and state.has_processes):
+        command += f" && swarmctl deploy --name {state.name}"
+    if not state.has_stack_file:
+        yield SetupItem(subject, reason, command, values, is_urgent=state.has_unsaved_data)
+        return
+    lines = (
+        "store the data under /data, and add these lines to the stack file:",
+        '  volumes: ["data:/data"]  # in each service that uses the data',
+        "  volumes: {data: {}}      # at the top level",
+        f"or, to keep the data where it is, run `{command}`",
+    )
+    yield SetupItem(subject, reason, "\n".join(lines), is_urgent=state.has_unsaved_data)
+
+
+def _is_relative(path: str) -> bool:
+    return not {"", ".", ".."} & set(path.split("/"))

@@ -1,0 +1,229 @@
+"""Converts a Procfile, as used by Heroku, to a stack file with one service per process type."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from shutil import which
+from typing import Final, NamedTuple
+
+from swarmbus.features.applications.detection.detection import detect_start_command
+from swarmbus.features.applications.detection.manifests.model import DeclaredProcess
+from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
+from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.model.networking.ingress import LABELS, effective_port
+from swarmbus.kit.model.networking.port_policies import format_access_options
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import escape_template
+from swarmbus.kit.model.workloads.persistent_paths import split_links
+from swarmbus.spec.stack.scaling import render_scaling_keys
+from swarmbus.spec.stack.stack_part import list_service_extensions
+from swarmbus.spec.text_files import read_user_file
+
+PROCFILE: Final = "Procfile"
+WEB: Final = "web"
+RELEASE: Final = "release"
+BUILD: Final = "build"
+"""The line with this name is the build command, not a process."""
+_PROCFILE_HEADER: Final = "# The commands are in the Procfile, or are detected if there is none.\n"
+_DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
+_EXAMPLES: Final = """\
+# For a website with HTTPS:
+#     ports: [{target: PORT, published: 443, x-ingress: {host: www.example.org, tls: auto}}]
+# For persistent data, remove start-first below and add:
+#     volumes: ["data:/data"]
+# and at the end of this file:
+#     volumes: {data: {}}"""
+_LINE: Final = re.compile(r"([A-Za-z0-9_-]+)\s*:\s*(\S.*)")
+_SHELL: Final = ("sh", "-c", 'exec "$(command -v bash || echo sh)" -c "$1"', "sh")
+"""Runs the next argument with bash, as Heroku does, or with sh on a node that has no bash."""
+_LOAD_PROFILE: Final = 'for script in .profile.d/*.sh .profile; do [ ! -f "$script" ] || . "./$script"; done'
+_WORD: Final = re.compile(r"[^\s;&|]+")
+
+
+class DeclaredCommands(NamedTuple):
+    """The commands that a stack file must contain, because neither a Procfile nor detection provides them."""
+
+    directory: Path
+    root: str
+    """The subdirectory that the processes are built from."""
+    build: str
+    processes: Mapping[str, DeclaredProcess]
+
+
+def read_procfile(text: str) -> dict[str, str]:
+    """Return the commands by process type. Raises InvalidArgument with all errors."""
+    processes: dict[str, str] = {}
+    problems: list[Problem] = []
+    for number, line in enumerate(text.splitlines(), 1):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        found = _LINE.fullmatch(line.strip())
+        if found is None:
+            hint = "for example, web: python app.py"
+            problems.append(
+                Problem(
+                    path=f"{PROCFILE}:{number}",
+                    reason="must have the form NAME: COMMAND",
+                    value=line.strip(),
+                    hint=hint,
+                )
+            )
+        elif found[1] in processes:
+            problems.append(Problem(path=f"{PROCFILE}:{number}", reason="is a duplicate", value=found[1]))
+        else:
+            processes[found[1]] = found[2]
+    if not processes and not problems:
+        problems.append(
+            Problem(path=PROCFILE, reason="defines no processes", hint="add a line such as web: python app.py")
+        )
+    if problems:
+        raise InvalidArgument.of(tuple(problems))
+    return processes
+
+
+def read_build_command(directory: Path) -> str:
+    """Return the build line of a directory's Procfile, or an empty string. Raises InvalidArgument."""
+    file = directory / PROCFILE
+    return read_procfile(read_user_file(file, "build")).get(BUILD, "") if file.exists() else ""
+
+
+def read_procfile_processes(directory: Path) -> dict[str, str]:
+    """Return the commands of a directory's processes, which are empty without a Procfile. Raises InvalidArgument."""
+    file = directory / PROCFILE
+    lines = read_procfile(read_user_file(file, "deploy")) if file.exists() else {}
+    return {name: line for name, line in lines.items() if name != BUILD}
+
+
+def parse_procfile_command(line: str, directory: Path | None = None) -> tuple[str, ...]:
+    """Return the command that runs a Procfile line, after the profile scripts of the application in ``directory``.
+
+    The line is passed to the shell unchanged. The stop signal reaches its programs even if the shell doesn't replace
+    itself with them, because the process driver signals the remaining processes when the shell exits.
+    """
+    workspace = None if directory is None else find_enclosing_workspace(directory)
+    setup = [format_cd_command(workspace[1])] if workspace else []
+    if directory is not None and any((directory / name).exists() for name in (".profile", ".profile.d")):
+        setup.append(_LOAD_PROFILE)
+    return *_SHELL, "\n".join((*setup, line))
+
+
+def format_cd_command(member: str) -> str:
+    """Return the command with which a workspace member's processes start, because the whole workspace is uploaded."""
+    return f"cd {shlex.quote(member)}"
+
+
+def extract_shell_line(argv: Sequence[str]) -> str | None:
+    """Return the line of a Procfile command or of a plain ``sh -c`` command, or None for any other command."""
+    argv = split_links(argv)[1]
+    if tuple(argv[:-1]) == _SHELL:
+        return argv[-1].rpartition("\n")[2]
+    return argv[2] if len(argv) > 2 and argv[0] in {"sh", "bash"} and argv[1] == "-c" else None
+
+
+def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]:
+    """Return a process type's command, or () if there is none. Raises InvalidArgument.
+
+    If no Procfile defines a process, the command is detected.
+    """
+    processes = read_procfile_processes(directory)
+    line = processes.get(process_type)
+    if not processes and (detected := detect_start_command(directory)) and detected.process == process_type:
+        line = detected.line
+    return () if line is None else parse_procfile_command(line, directory)
+
+
+def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> list[str]:
+    """Return warnings about misspelled special process types, and about local executables without ``./``."""
+    effects = {WEB: "gets a port", RELEASE: "runs once before each version"}
+    found = [
+        f"{name}: only a process named {name.lower()}, in lowercase, {effects[name.lower()]}"
+        for name in processes
+        if name.lower() in effects and name not in effects
+    ]
+    for name, line in processes.items():
+        first = next((token for token in _WORD.findall(line) if "=" not in token and token != "exec"), "")
+        if first and "/" not in first and (directory / first).is_file() and which(first) is None:
+            found.append(f"{name}: {first} is in this directory but not on PATH; use ./{first}")
+    return found
+
+
+def _build_access_labels(spec: ServiceSpec, target: int) -> dict[str, str]:
+    """Return the labels that give a target port the access controls of the service's closest current port."""
+    ports = sorted(spec.endpoint.ports, key=lambda each: (each.target_port != target, each.published_port))
+    options = format_access_options(effective_port(ports[0], spec.annotations.labels).ingress) if ports else {}
+    return {f"{LABELS}{target}.{name}": value for name, value in options.items()}
+
+
+def _format_yaml(value: object) -> str:
+    """Return a value as one line of a stack file, in which it isn't interpolated."""
+    text = json.dumps(value, ensure_ascii=False).replace("$", "$$")
+    return "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
+
+
+def _render_source_keys(process_type: str, declared: DeclaredCommands | None) -> list[str]:
+    """Return the keys that define what a native process is built from and runs."""
+    if declared is None:
+        return ["build: ."]
+    build = {"context": declared.root, **({"x-command": declared.build} if declared.build else {})}
+    keys = [f"build: {'.' if build == {'context': '.'} else _format_yaml(build)}"]
+    if process := declared.processes.get(process_type):
+        keys.append(
+            f"command: {_format_yaml(parse_procfile_command(process.line, declared.directory / declared.root))}"
+        )
+        if values := {name: escape_template(value) for name, value in process.environment.items()}:
+            keys.append(f"environment: {_format_yaml(values)}")
+    return keys
+
+
+def render_stack_file(
+    name: str,
+    processes: Iterable[str],
+    replicas: Mapping[str, int],
+    container_port: int = 0,
+    deployed: Mapping[str, ServiceSpec] | None = None,
+    declared: DeclaredCommands | None = None,
+) -> str:
+    """Return a stack file that is equivalent to a Procfile.
+
+    ``replicas`` has the current replica count of each process type. The commands aren't copied, and are still read from
+    the Procfile. With ``container_port``, the services run the image of the Dockerfile, which listens on that port.
+    Then ``web`` runs the image's own command, and the other commands are copied from ``processes``.
+    ``deployed`` has the current specs, whose settings for autoscaling, metrics, canaries, verification, and access are
+    copied. The commands in ``declared`` are copied too.
+    """
+    port = container_port or 80
+    header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES.replace("PORT", str(port))
+    schedules = {name: each.schedule for name, each in declared.processes.items()} if declared else {}
+    lines = [header, f"name: {json.dumps(name)}", "services:"]
+    for process_type in processes:
+        runtime = f'environment: {{PORT: "{port}"}}' if container_port else "x-driver: process"
+        source = _render_source_keys(process_type, None if container_port else declared)
+        lines += [f"  {process_type}:", *(f"    {each}" for each in (runtime, *source))]
+        if container_port and process_type != WEB and isinstance(processes, Mapping):
+            lines += [f"    entrypoint: {_format_yaml(['sh', '-c', processes[process_type]])}"]
+        if process_type == WEB:
+            lines += [
+                f'    ports: ["{port}"]',
+                f'    healthcheck: {{test: [TCP, "{port}"], interval: 2s, start_period: 60s}}',
+            ]
+        current = (deployed or {}).get(process_type)
+        for extension in list_service_extensions():
+            if current and (rendered := extension.render(current)):
+                lines += [f"    {extension.key}: {rendered}"]
+        if (cron := schedules.get(process_type)) or process_type == RELEASE:
+            schedule = f", x-schedule: {_format_yaml({'cron': cron, 'time_zone': 'UTC'})}" if cron else ""
+            lines += [f"    deploy: {{mode: replicated-job, restart_policy: {{condition: none}}{schedule}}}"]
+            continue
+        keys = render_scaling_keys(current)
+        if process_type == WEB and current and (labels := _build_access_labels(current, port)):
+            keys["labels"] = _format_yaml(labels)
+        canary = f", x-canary: {keys.pop('x-canary')}" if "x-canary" in keys else ""
+        if "x-autoscale" not in keys:
+            keys = {"replicas": str(replicas.get(process_type, 1)), **keys}
+        keys["update_config"] = f"{{order: start-first, failure_action: rollback{canary}}}"
+        lines += ["    deploy: {" + ", ".join(f"{key}: {value}" for key, value in keys.items()) + "}"]
+    return "\n".join(lines) + "\n"

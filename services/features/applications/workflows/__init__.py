@@ -1,0 +1,1 @@
+"""Deploys applications, changes their variables, and runs their one-off tasks."""

@@ -1,0 +1,1 @@
+"""Protects the files that an application writes outside its volumes."""

@@ -1,0 +1,130 @@
+"""Runs a command in a one-off task of an application. Used by ``swarmctl run``.
+
+The command starts only after the exec session is open, so no output is lost, and nothing runs if the client is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.client.task_exec import ExecSession
+from swarmbus.features.applications.core.one_off_spec import IDLE_COMMAND, build_one_off_command, build_one_off_spec
+from swarmbus.features.applications.detection.procfile import WEB
+from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.progress import Stage
+from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S
+from swarmbus.kit.runtime.ids import SystemIds
+from swarmbus.operations.admin_only import HOST_ACCESS_ONLY, fetch_admin_only
+from swarmbus.operations.context import Context
+
+PROGRESS_DELAY_S: Final = 3.0
+"""If the task takes longer than this to start, the reason is reported."""
+
+
+@asynccontextmanager
+async def open_one_off_command(
+    context: Context, app: str, command: RunCommand, process: str = ""
+) -> AsyncIterator[ExecSession]:
+    """Start a one-off task, and yield the session of the command in it. The task is removed when the context exits."""
+    client = context.client
+    source = choose_source_service(app, await list_stack_services(context, app), process)
+    if is_app_process(source.spec):
+        variables = await fetch_variables(client, app)
+        admin_only = await fetch_admin_only(context, [source.spec]) if variables.unapproved else HOST_ACCESS_ONLY
+        spec = add_variables(source.spec, variables, admin_only)
+        source = replace(source, spec=spec)
+    context.output.on_interrupt = "interrupted: the command was not started"
+    async with open_one_off_task(context, await plan_one_off_task(context, app, source)) as task_id:
+        context.output.on_interrupt = "interrupted: the cluster kills the command if it is still running"
+        act = replace(command, argv=build_one_off_command(source.spec, command.argv))
+        async with client.exec.open(task_id, act) as session:
+            yield session
+        context.output.on_interrupt = ""
+
+
+async def plan_one_off_task(context: Context, app: str, source: Service) -> ServiceSpec:
+    client = context.client
+    has_mounts = bool(source.spec.task.container.mounts)
+    volumes = await list_local_volumes(client) if has_mounts else ()
+    tasks = await client.services.tasks(source.id) if has_mounts else ()
+    running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+    name = f"{app}_run-{SystemIds().new('run')[:8]}"[:NAME_LENGTH_MAX].rstrip("_-")
+    return build_one_off_spec(source, name, volumes, [each.node_id for each in running if each.node_id])
+
+
+@asynccontextmanager
+async def open_one_off_task(context: Context, spec: ServiceSpec) -> AsyncIterator[TaskId]:
+    client = context.client
+    service = await client.services.create(spec)
+    try:
+        yield await _wait_until_running(context, service)
+    finally:
+        # Ignore errors, because the leader also removes the service. It usually has by now.
+        with suppress(SwarmError):
+            await client.services.remove(service.id)
+
+
+def choose_source_service(app: str, services: Sequence[Service], process: str) -> Service:
+    """Return the service that a one-off task is copied from: the named one, or else preferably the web process."""
+    if not services:
+        missing = NotFound(f"application {app!r} not found in the cluster")
+        missing.add_note("`swarmctl stack ls` lists the applications; to run an image, use `swarmctl service create`")
+        raise missing
+    if process:
+        candidates = [each for each in services if each.name in {process, f"{app}_{process}"}]
+    else:
+        candidates = [each for each in services if is_app_process(each.spec)]
+    if not candidates:
+        error = NotFound(f"{app} has no service {process!r}" if process else f"{app} has no process built from source")
+        names = ", ".join(each.name.removeprefix(f"{app}_") for each in services)
+        error.add_note(f"choose one of its services with --process: {names}")
+        raise error
+    # Prefer the web process, and choose a one-time job last, because such a job keeps the failed version after a failed
+    # deployment or a rollback.
+    return min(candidates, key=lambda each: (each.name != f"{app}_{WEB}", is_unscheduled_job(each.spec), each.name))
+
+
+async def _wait_until_running(context: Context, service: Service) -> TaskId:
+    reason = ""
+    notes: tuple[str, ...] = ()
+
+    def report_delay() -> None:
+        context.output.print_to_stderr(f"starting {service.name}" + (reason and f": {reason}"))
+
+    timer = asyncio.get_running_loop().call_later(PROGRESS_DELAY_S, report_delay)
+    try:
+        async with asyncio.timeout(START_TIMEOUT_S), aclosing(context.client.services.progress(service.id)) as steps:
+            async for progress in steps:
+                for slot in progress.slots:
+                    if slot.state is TaskState.RUNNING:
+                        return slot.task_id
+                    reason = slot.reason
+                if progress.ended:
+                    notes = progress.notes
+                    reason = reason or (progress.message if progress.stage is Stage.FAILED else "the task exited")
+    except TimeoutError:
+        raise DeadlineExceeded(f"the one-off task did not start within {START_TIMEOUT_S:g} s: {reason}") from None
+    finally:
+        timer.cancel()
+    error = FailedPrecondition(f"the one-off task did not start, so the command did not run: {reason}")
+    for note in notes[:1]:  # The others refer to the service, which is about to be removed.
+        error.add_note(note)
+    if IDLE_COMMAND[0] in reason:
+        error.add_note(f"a one-off task requires the program `{IDLE_COMMAND[0]}` in the image")
+    raise error

@@ -1,0 +1,202 @@
+"""Finds the definition of the application in a directory: its stack file, its Procfile, or a detected command."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from swarmbus.features.applications.builders.python.package_changes import format_changes_assignment
+from swarmbus.features.applications.builders.python.project_files import find_dependency_file
+from swarmbus.features.applications.detection.command_tokens import list_command_tokens
+from swarmbus.features.applications.detection.detection import list_nested_applications, list_start_commands
+from swarmbus.features.applications.detection.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
+from swarmbus.features.applications.detection.go import GO_MOD
+from swarmbus.features.applications.detection.node import PACKAGE_JSON
+from swarmbus.features.applications.detection.other_languages import OtherLanguage, find_other_language
+from swarmbus.features.applications.detection.procfile import PROCFILE, WEB, read_build_command, read_procfile_processes
+from swarmbus.features.applications.detection.python import DEPENDENCY_FILES, find_supplied_servers
+from swarmbus.features.applications.detection.python_imports import list_imported_packages
+from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files
+from swarmbus.features.applications.detection.static_site import MKDOCS, SERVE
+from swarmbus.features.releases.core.rollout.display import PORT_HINT
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.spec.text_files import read_user_file
+
+STACK_FILES: Final = ("stack.yaml", "stack.yml")
+COMPOSE_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
+"""Compose file names. A Compose file is used only if it runs a native process from the directory, because most Compose
+files are meant for local development with containers.
+"""
+DETECTED: Final = "the detected settings"
+"""Takes the place of the file name for an application that has neither a Procfile nor a stack file."""
+_MISSPELLED_PROCFILES: Final = frozenset({"procfile", "procfile.txt"})
+
+_INVALID_CHARACTERS: Final = re.compile(r"[^a-z0-9]+")
+_PROCESS_DRIVER: Final = re.compile(r"(?m)^\s+(?:x-)?driver\s*:\s*[\"']?process\b")
+
+
+class AppDefinition(NamedTuple):
+    """The file that defines how to run a directory."""
+
+    file: str
+    text: str
+    programs: Mapping[str, str]
+    """The commands of a Procfile by process name. Empty for a stack file."""
+    notes: tuple[str, ...] = ()
+    """Lines that report what was detected."""
+    container_port: int = 0
+    """The port of the image that the Dockerfile builds, or 0 if the Dockerfile isn't used."""
+    used_variables: Mapping[str, str] = MappingProxyType({})
+    """The application variables that ``text`` was generated from."""
+
+
+def read_app_definition(directory: Path) -> AppDefinition | None:
+    """Return the directory's stack file or Procfile, or None if it has neither. Raises InvalidArgument."""
+    for name in (*STACK_FILES, *COMPOSE_FILES):
+        text = read_user_file(directory / name, "deploy") if (directory / name).exists() else ""
+        # Ignore an empty file, because the shell creates one before it runs `swarmctl deploy --print > stack.yaml`.
+        if text.strip() and (name in STACK_FILES or _PROCESS_DRIVER.search(text)):
+            return AppDefinition(name, text, {})
+    if processes := read_procfile_processes(directory):
+        return AppDefinition(PROCFILE, "", processes)
+    for each in directory.iterdir():
+        if each.name != PROCFILE and each.name.lower() in _MISSPELLED_PROCFILES:
+            raise InvalidArgument.at(each.name, f"must be named {PROCFILE}", hint=f"run `mv {each.name} {PROCFILE}`")
+    return None
+
+
+def needs_other_language(directory: Path, processes: Mapping[str, str]) -> bool:
+    """Return whether a Procfile runs code that neither a toolchain nor the Procfile's own build line prepares."""
+    if (other := find_other_language(directory)) is None or read_build_command(directory):
+        return False
+    tokens = list_command_tokens(directory, processes.values())
+    if any(
+        os.path.isfile(directory / each) and read_binary_platform(directory / each) for each in tokens if each[0] != "/"
+    ):
+        return False
+    if any(re.fullmatch(f"(?:.*/)?(?:{other[0].programs})", each) for each in tokens):
+        return True
+    is_claimed = any((directory / name).exists() for name in (*DEPENDENCY_FILES, GO_MOD, PACKAGE_JSON))
+    return not is_claimed and not any(SERVE in line for line in processes.values())
+
+
+def detect_app_definition(directory: Path, no_docker: str, *, has_packages: bool = False) -> AppDefinition:
+    """Return the definition of an application that has no stack file, and no Procfile that runs as native processes.
+
+    A Dockerfile takes precedence, unless ``no_docker`` gives a reason not to use it. Raises InvalidArgument, with the
+    Procfile line to add, if no single command is certain. ``has_packages`` is set if a variable lists Python packages.
+    """
+    has_dockerfile = (directory / DOCKERFILE).is_file()
+    processes = read_procfile_processes(directory)
+    if has_dockerfile and not no_docker:
+        return _define_container(directory, processes)
+    found = [] if processes else list_start_commands(directory)
+    if not any(each.is_certain for each in found) and (other := find_other_language(directory)):
+        raise _build_other_language_error(directory, *other, no_docker if has_dockerfile else "")
+    is_in_module = any((each / GO_MOD).exists() for each in (directory, *directory.absolute().parents))
+    if not found and not is_in_module and any(directory.glob("*.go")):
+        hint = f"run `go mod init {default_stack_name(directory) or 'app'} && go mod tidy`"
+        raise InvalidArgument.at(GO_MOD, "is required to build a Go application", hint=hint)
+    if has_dockerfile and not found:
+        hint = (
+            f"install Docker on this computer and on the nodes, or create a {PROCFILE} with the line `{WEB}: COMMAND`"
+        )
+        raise InvalidArgument.at(DOCKERFILE, f"cannot be used, because {no_docker}", hint=hint)
+    if len(found) != 1 or not found[0].is_certain:
+        raise _build_missing_procfile_error(directory, found)
+    kind, line, warnings, _, process, _ = found[0]
+    needs_packages = not has_packages and (find_supplied_servers([line]) or kind in {"Streamlit", "Gradio", MKDOCS})
+    if needs_packages and find_dependency_file(directory.resolve(), is_site=kind == MKDOCS, commands=[line]) is None:
+        raise _build_missing_requirements_error(directory, kind)
+    notes = [f"detected {kind}; using this {PROCFILE} line:", f"  {process}: {line}"]
+    if has_dockerfile:
+        notes.append(f"the {DOCKERFILE} is not used, because {no_docker}")
+    return AppDefinition(DETECTED, "", {process: line}, (*notes, *(f"warning: {each}" for each in warnings)))
+
+
+def _define_container(directory: Path, processes: Mapping[str, str]) -> AppDefinition:
+    exposed = find_exposed_port(read_user_file(directory / DOCKERFILE, "deploy"))
+    port = exposed or DEFAULT_PORT
+    notes = [f"detected a {DOCKERFILE}; running its image with PORT={port}"]
+    if exposed is None:
+        notes.append(f"warning: the {DOCKERFILE} has no EXPOSE line; add one if the application ignores PORT")
+    if WEB in processes:
+        notes.append(f"{WEB} runs the image's command instead of its line in the {PROCFILE}")
+    return AppDefinition(DOCKERFILE, "", processes or {WEB: ""}, tuple(notes), port)
+
+
+def _build_other_language_error(
+    directory: Path, language: OtherLanguage, manifest: str, no_docker: str
+) -> InvalidArgument:
+    """Return the error for a language that isn't built. ``no_docker`` is empty if there is no Dockerfile."""
+    name = default_stack_name(directory) or "app"
+    reason = f"this is a {language.name} application, and swarmctl builds only Python, Node.js, Go, and static sites"
+    lines = [
+        f"add a {DOCKERFILE}, or build an image with Railpack (https://railpack.com) and run it on nodes with Docker:",
+        "  docker run --rm --privileged -d --name buildkit moby/buildkit",
+        f"  BUILDKIT_HOST=docker-container://buildkit railpack build --name {name} .",
+        f"  swarmctl service create --name {name} --env PORT={DEFAULT_PORT} --publish {DEFAULT_PORT}:{DEFAULT_PORT} "
+        f'"$(swarmctl image push {name})"',
+    ]
+    if language.has_buildpack:
+        lines.append(f"instead of the first two commands, you can run `pack build {name} --builder heroku/builder:24`")
+    if no_docker:
+        reason += f"; its {DOCKERFILE} cannot be used, because {no_docker}"
+        lines = ["install Docker on this computer and on the nodes"]
+    lines.append(
+        f"to build it yourself and run it without a container, give a {PROCFILE} a `build:` and a `{WEB}:` line"
+    )
+    return InvalidArgument.at(manifest, reason, hint="\n    ".join(lines))
+
+
+def _build_missing_requirements_error(directory: Path, framework: str) -> InvalidArgument:
+    nested = [each for each in find_source_files(directory, ".txt") if each.name.startswith("requirements")]
+    content = f"the line `-r {nested[0]}`" if nested else f"one line for each package, such as `{framework.lower()}`"
+    packages, unknown = list_imported_packages(directory)
+    if assignment := format_changes_assignment({}, packages):
+        content += f"\n    or, to install those that the code imports, run `swarmctl env set APP {assignment}`"
+        content += f"\n    the list lacks the packages that provide {', '.join(unknown)[:200]}" if unknown else ""
+    return InvalidArgument.at(
+        str(directory.absolute()),
+        f"detected {framework}, but this directory has no file that lists the Python dependencies",
+        hint=f"create requirements.txt with {content}",
+    )
+
+
+def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCommand]) -> InvalidArgument:
+    if len(candidates) > 1:
+        reason, hint = "there are several ways to start the application", "one of these lines"
+        if len({each.process for each in candidates}) > 1:
+            hint = "one of these lines for each process"
+    elif candidates:
+        reason, hint = f"the start command is uncertain (detected {candidates[0].kind})", "a line like this"
+    else:
+        known = [name for name in (*DEPENDENCY_FILES, PACKAGE_JSON, GO_MOD) if (directory / name).exists()]
+        reason = f"no start command was detected for {known[0]}" if known else "no supported application was detected"
+        hint = f"the command that starts your server, or `{SERVE} DIRECTORY` for a site"
+    suggested = [each for each in candidates or [StartCommand("", "COMMAND")] if each.line]
+    lines = "".join(f"\n      {each.process}: {each.line}" for each in suggested)
+    hints = [each.remedy for each in candidates if each.remedy and (len(candidates) == 1 or not each.line)]
+    if not candidates and (nested := list_nested_applications(directory)):
+        commands = ", or ".join(f"`cd {shlex.quote(each)} && swarmctl deploy`" for each in nested)
+        hints.append(f"if the application is in a subdirectory, run {commands}")
+    if lines:
+        hints.append(
+            f"create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}; if it isn't a server, name the line `worker`"
+        )
+    return InvalidArgument.at(
+        str(directory.absolute()),
+        f"no {PROCFILE} or stack file found, and {reason}",
+        hint="\n    otherwise, ".join(hints),
+    )
+
+
+def default_stack_name(directory: Path) -> str:
+    """Convert a directory's name to a stack name, which is empty if no valid characters remain."""
+    return _INVALID_CHARACTERS.sub("-", directory.absolute().name.lower()).strip("-")

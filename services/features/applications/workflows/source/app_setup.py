@@ -1,0 +1,372 @@
+"""Lists what an application lacks before it is built, and provides the items that the user accepts.
+
+Invariants:
+
+- Without acceptance, nothing here fails a deployment.
+- Permissions and quotas are checked before the first change. No release is started.
+- Each change is found again by the next run, so repeating an interrupted command finishes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import secrets
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, date, datetime
+from itertools import product
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmbus.features.applications.builders.packaging import mask_variables
+from swarmbus.features.applications.core.build_hints import rewrite_hints, with_deploy_command
+from swarmbus.features.applications.core.setup.model import AppState, SetupItem, SetupPlan
+from swarmbus.features.applications.core.setup.old_packages import format_date_hint, may_be_package_change
+from swarmbus.features.applications.core.setup.placeholders import RANDOM
+from swarmbus.features.applications.core.setup.planner import FERNET, list_offered, plan_setup
+from swarmbus.features.applications.core.setup.text import format_items, format_reminder
+from swarmbus.features.applications.detection.needs.detection import detect_needs
+from swarmbus.features.applications.detection.needs.model import Site
+from swarmbus.features.applications.detection.procfile import extract_shell_line
+from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
+from swarmbus.features.applications.workflows.data.unsaved_databases import search_services
+from swarmbus.features.applications.workflows.source.declared_variables import SECRET_BYTES
+from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption
+from swarmbus.features.applications.workflows.source.package_hints import (
+    PythonSource,
+    find_package_date,
+    format_missing_package_hint,
+    list_python_sources,
+)
+from swarmbus.features.applications.workflows.source.setup_state import collect_environment, fetch_app_state
+from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, find_site
+from swarmbus.features.releases.records import Fixable, VariableChanges
+from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
+from swarmbus.features.releases.workflows.deploying.variable_changes import check_variables
+from swarmbus.features.releases.workflows.planning.admission import admit_plan
+from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, confine_native_processes
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.planning.providers import StackState, fetch_stack_state, load_setup_provider
+from swarmbus.features.releases.workflows.previews.ttl import record_expiry, with_expiry
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
+from swarmbus.operations.context import Context
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.secret_changes import ObjectDeployStep
+
+
+class LoadedApp(NamedTuple):
+    file: StackFile
+    settings: SourceDeploySettings
+    programs: Mapping[str, str]
+    """The command of each process, or nothing if the application has a stack file."""
+    defaults: frozenset[str]
+    """The names of the variables that only its manifest sets."""
+
+
+class SetupOffer:
+    """The offer of one deployment.
+
+    ``is_accepted`` is the user's answer in advance. ``ask`` returns the answer to a question, if a user is present.
+    ``command`` repeats the deployment, and accepts the offer. ``suggests_packages`` is set if the caller prints
+    ``format_package_hint``.
+    """
+
+    def __init__(
+        self,
+        *,
+        is_accepted: bool = False,
+        ask: Callable[[str], bool] | None = None,
+        command: str = "swarmctl deploy --setup",
+        suggests_packages: bool = False,
+    ) -> None:
+        self._suggests_packages = suggests_packages
+        self._is_accepted = is_accepted
+        self._ask = ask
+        self._command = command
+        self._app = ""
+        self._missing: Sequence[SetupItem] = ()
+        self._closing_notes: Sequence[str] = ()
+        self._can_keep_files = False
+        self._package_date: date | None = None
+        self._sources: Sequence[PythonSource] = ()
+        self.planned_steps: tuple[ObjectDeployStep, ...] = ()
+        """After a dry run, the changes that the setup would make before the deployment."""
+
+    @property
+    def offered(self) -> tuple[str, ...]:
+        """The problems that the reminder's command fixes. There are none once the user has accepted the offer."""
+        return list_offered(self._missing, can_keep_files=self._can_keep_files)
+
+    @property
+    def has_package_hint(self) -> bool:
+        return self._package_date is not None
+
+    def add_closing_notes(self, lines: Iterable[str]) -> None:
+        self._closing_notes = (*self._closing_notes, *lines)
+
+    def format_reminder(self, *, has_failed: bool) -> str:
+        """Return the text that ends the deployment's output, which is empty if the application is complete and safe."""
+        lines = format_reminder(self._app, self._missing, self._command, has_failed=has_failed)
+        return "\n".join((*self._closing_notes, *lines))
+
+    @property
+    def _next_command(self) -> str:
+        is_offered = any(each.is_automatic for each in self._missing)
+        return self._command if is_offered else self._command.replace(" --setup", "", 1)
+
+    def complete_hints(self, error: SwarmError) -> None:
+        """Make the commands in an error's hints repeat this deployment's flags, and accept the offer if it is open."""
+        rewrite_hints(error, lambda hint: with_deploy_command(hint, self._next_command))
+
+    def format_package_hint(self, errors: Iterable[SwarmError]) -> str:
+        """Return the command that selects other Python packages, or an empty string if it wouldn't fix the errors."""
+        texts = ["\n".join((str(each), *getattr(each, "__notes__", ()))) for each in errors]
+        for source, text in product(self._sources, texts):
+            if hint := format_missing_package_hint(source, text, self._app, self._next_command):
+                return hint
+        if self._package_date and any(may_be_package_change(x, lacks_setup=bool(self._missing)) for x in texts):
+            return format_date_hint(self._app, self._package_date, self._next_command)
+        return ""
+
+    def _inspect_packages(self, app: LoadedApp, env: Mapping[str, str], now: float) -> None:
+        folders = (each.folder for each in app.file.builds.values() if each.folder)
+        self._sources = list_python_sources(folders, list(app.programs.values()), env)
+        days = (find_package_date(each, datetime.fromtimestamp(now, UTC).date()) for each in self._sources)
+        self._package_date = next(filter(None, days), None)
+
+    async def run(
+        self, context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_dry_run: bool = False
+    ) -> bool:
+        """Print what the application lacks, and provide what is accepted. Return whether anything was stored."""
+        note, self._app = context.output.print_to_stderr, app.file.name
+        try:
+            plan, stack, port = await _plan(context, directory, app, options)
+            if self._suggests_packages:
+                # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
+                stored, is_operator = stack.variables, await context.is_operator()
+                env = mask_variables(stored.environment, stored.unapproved, is_operator=is_operator)
+                await asyncio.to_thread(self._inspect_packages, app, env, context.clock.wall())
+            if stack.variables.unapproved and await context.get_role() is UserRole.ADMIN:
+                plan = plan._replace(items=tuple(_without_approval(each, stack.variables) for each in plan.items))
+        except Exception as error:  # A bug in the detection must not fail a working deployment.
+            if self._is_accepted or isinstance(error, Unavailable):
+                raise
+            note(f"warning: cannot check what {self._app} needs: {error}")
+            return False
+        self._print_plan(note, plan)
+        self._closing_notes = plan.closing_notes
+        self._can_keep_files = bool(app.programs) and stack.variables.environment.get(PERSISTENT_PATHS) != ""
+        offered = [each for each in plan.items if each.is_automatic]
+        is_accepted = self._is_accepted
+        if not is_accepted and any(not each.is_declared for each in offered):
+            manual = ", ".join(each.subject for each in plan.items if not each.is_automatic)
+            first, scope = (f"only you can provide {manual}; ", "the rest") if manual else ("", "all of this")
+            if is_dry_run:  # A deployment ends with this command.
+                note(f"{first}to set up {scope}, run `{self._command}`")
+            elif self._ask is not None:
+                is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
+        chosen = [each for each in offered if is_accepted or each.is_declared]
+        self._missing = () if is_accepted else plan.items  # If an accepted setup fails, its error has the remedy.
+        if chosen and is_dry_run:
+            self.planned_steps = await _list_steps(context, app.file, stack, chosen)
+        elif chosen:
+            try:
+                await _apply(context, app, stack, options, chosen, port)
+            except SwarmError as error:
+                if is_accepted or isinstance(error, Unavailable):
+                    raise
+                note(f"warning: deploying without {', '.join(each.subject for each in chosen)}: {error}")
+                return True
+        self._missing = [each for each in plan.items if each not in chosen]
+        return bool(chosen) and not is_dry_run
+
+    def _print_plan(self, note: Callable[[str], None], plan: SetupPlan) -> None:
+        lines = []
+        if declared := [each for each in plan.items if each.is_declared]:
+            lines += [f"the first deployment of {self._app} sets up:", *format_items(declared, with_remedies=False)]
+        if others := [each for each in plan.items if not each.is_declared]:
+            lines.append(f"{self._app} needs:")
+            for item in others:
+                displayed = item._replace(remedy=item.remedy or self._command)
+                lines += format_items([displayed], with_remedies=not (self._is_accepted and item.is_automatic))
+        if lines := [*lines, *plan.notes]:
+            note("\n".join(lines))
+
+
+async def _plan(
+    context: Context, directory: Path, app: LoadedApp, options: DeployOptions
+) -> tuple[SetupPlan, StackState, int]:
+    """Return the missing items, the stack's state, and the port that they reserve, if any."""
+    file, processes = app.file, [each for each in app.file.services if is_app_process(each)]
+    if not processes:
+        return SetupPlan(), StackState(file.name, {}, variables_record.AppVariables()), 0
+    commands = dict(app.programs)
+    for spec in () if commands else processes:
+        argv = (*spec.task.container.command, *spec.task.container.args)
+        commands[spec.annotations.name.removeprefix(f"{file.name}_")] = extract_shell_line(argv) or " ".join(argv)
+    existing = await list_stack_services(context, file.name)
+    stack = await fetch_stack_state(context, file, existing, is_preview=options.ttl is not None)
+    environment = collect_environment(file, stack, commands)
+    manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
+    source = await asyncio.to_thread(_find_source, directory, file)
+    site = Site(is_image=not any(each.folder for each in file.builds.values()))
+    needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
+    # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
+    found = [each for each in await search_services(context, existing) if each.task is not None]
+    # These paths become a variable of the user who accepts, so an operator's service must not supply them to an admin.
+    trusted = {
+        each.name for each in await select_most_trusted(context, [x for x in existing if is_app_process(x.spec)])
+    }
+    trusted &= {each.annotations.name for each in processes}
+    unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry and each.service.name in trusted))
+    if not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
+        return SetupPlan(), stack, 0
+    base = AppState(
+        file.name,
+        environment,
+        defaults=app.defaults - stack.variables.environment.keys(),
+        has_stack_file=not app.programs,
+        unsaved_files=unsaved,
+        has_unsaved_data=bool(found),
+    )
+    state = await fetch_app_state(context, file, stack, existing, base)
+    if any(each.name == OVERRIDE_VARIABLE for each in needs.variables):  # Only these needs depend on the state.
+        site = site._replace(host=state.host, has_worked=state.has_worked)
+        needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
+    if provider := load_setup_provider():
+        needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
+        manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
+    return plan_setup(needs, manifest, state), stack, state.chosen_port
+
+
+async def _list_steps(
+    context: Context, file: StackFile, stack: StackState, items: Sequence[SetupItem]
+) -> tuple[ObjectDeployStep, ...]:
+    """Return the changes of a setup in the form of a plan. They have no value of a variable."""
+    provider, steps = load_setup_provider(), []
+    known = {each.name for each in await provider.list_databases(context, file, stack)} if provider else set()
+    for database in (each.database for each in items if each.database):
+        if database.name not in known:
+            steps.append(ObjectDeployStep(verb="create", noun="database", name=database.name))
+        verb, why = "update" if database.prefix else "create", f"the processes of {file.name} get its address"
+        steps.append(ObjectDeployStep(verb=verb, noun="attachment", name=database.name, why=why))
+    for item in items:
+        for name in (*item.secrets, *item.values):
+            verb = "update" if name in stack.variables.values else "create"
+            why = "" if name == item.subject else item.subject
+            steps.append(ObjectDeployStep(verb=verb, noun="variable", name=name, why=why))
+    return tuple(steps)
+
+
+def _find_source(directory: Path, file: StackFile) -> Path:
+    """Return the subdirectory that all processes are built from, if there is one, and otherwise the directory."""
+    folders = {(each.folder or directory).resolve() for each in file.builds.values()}
+    return folders.pop() if len(folders) == 1 and min(folders).is_relative_to(directory.resolve()) else directory
+
+
+async def _apply(
+    context: Context, app: LoadedApp, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
+) -> None:
+    generated = {name: _generate_secret(form) for each in items for name, form in each.secrets.items()}
+    values: dict[str, str | None] = {name: value for each in items for name, value in each.values.items()}
+    check_variables(values)
+    file, end = await with_expiry(context, await confine_native_processes(context, app.file, stack.specs), options.ttl)
+    await _check_permissions(context, file, stack)
+    wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None
+    if wanted and provider is not None:
+        databases = await provider.plan_databases(context, file, stack, wanted, {port})
+        checked = replace(file, payloads=(), networks=(), provided_objects=databases.objects)
+        await admit_plan(context.client, DeploymentPlan(stack=file.name), checked, None)
+        values |= databases.entries
+    context.output.on_interrupt = "interrupted: the application was not changed; run the same command again to continue"
+    if end is not None:  # A volume that is older than this record would outlive the preview.
+        volumes = () if databases is None else databases.volumes
+        await record_expiry(context, file.name, replace(end, volumes=tuple(dict.fromkeys((*end.volumes, *volumes)))))
+    if databases is not None:
+        # Store the keys first. Otherwise, the next run would take a new database for one with data from earlier keys.
+        await _store(context, stack, generated)
+        await databases.create()
+        generated = {}
+    addresses = [name for each in items if Fixable.HOST in each.fixes for name in each.values]
+    is_copied = bool(addresses and app.programs) and await _has_address_of_operator(context, file, stack)
+    await _store(context, stack, generated | values, addresses if is_copied else ())
+
+
+async def _has_address_of_operator(context: Context, file: StackFile, stack: StackState) -> bool:
+    """Return whether a generated stack file has copied the site's port from a spec that an operator could edit."""
+    site = find_site(file.services)
+    current = None if site is None else stack.specs.get(site.annotations.name)
+    if site is None or current is None or await context.get_role() is not UserRole.ADMIN:
+        return False
+    if site.task.driver == "process" != current.task.driver:  # A container's port is not copied to a native process.
+        return False
+    if (await fetch_admin_only(context, [current])).describe(current, is_current=True):
+        return False
+    return bool(await describe_operator_access(context, file.name))
+
+
+async def _check_permissions(context: Context, file: StackFile, stack: StackState) -> None:
+    """Raise the error that would reject the deployment, or make the new variables block an admin's deployment."""
+    user = await context.client.whoami()
+    if user.role is UserRole.VIEWER:
+        raise PermissionDenied(f"cannot set up {file.name}: {user.name} is a viewer")
+    if user.stacks and not matches_any_stack(file.name, user.stacks):
+        raise PermissionDenied(f"you have access only to {', '.join(user.stacks)}, not to stack {file.name}")
+    check_nodes_can_confine(file, await context.client.nodes.list())
+    planned = [each for each in file.services if is_app_process(each)]
+    admin_only = await fetch_admin_only(context, planned)
+    if user.role is not UserRole.ADMIN:
+        for spec in filter(is_app_process, (*planned, *stack.specs.values())):
+            if privilege := admin_only.describe(spec):
+                raise PermissionDenied(f"only an admin can set up {file.name}: {spec.annotations.name} {privilege}")
+    for spec in planned:
+        variables_record.add_variables(spec, stack.variables, admin_only)
+
+
+async def _store(
+    context: Context, stack: StackState, values: Mapping[str, str | None], untrusted: Sequence[str] = ()
+) -> None:
+    """Store entries that no other command has changed since they were planned. ``untrusted`` ones stay unapproved."""
+    if not values:
+        return
+    is_admin = await context.get_role() is UserRole.ADMIN
+    unapproved = (*_list_derived(stack.variables, values), *untrusted) if is_admin else tuple(values)
+    changes = VariableChanges(values=dict(values), unapproved=unapproved)
+
+    def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
+        for name, value in values.items():
+            if old.values.get(name) not in {stack.variables.values.get(name), value}:
+                raise Conflict(f"another command has changed the variables of {stack.name}: deploy again")
+        return variables_record.apply_changes(old, changes)
+
+    await variables_record.update_variables(context.client, stack.name, change, is_admin=is_admin)
+    stored = variables_record.AppVariables(values={name: value for name, value in values.items() if value is not None})
+    for request in stored.requests:
+        context.output.print_to_stderr(f"attaching {request.name} to {stack.name}")
+    if stored.environment:
+        context.output.print_to_stderr(f"setting {', '.join(stored.environment)}")
+
+
+def _list_derived(stored: variables_record.AppVariables, values: Mapping[str, str | None]) -> tuple[str, ...]:
+    """Return the entries that extend an unapproved value, or contain an unapproved port. A setup approves neither."""
+    port = stored.values.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
+    return tuple(x for x, value in values.items() if x in stored.unapproved or (port and f":{port}" in (value or "")))
+
+
+def _without_approval(item: SetupItem, stored: variables_record.AppVariables) -> SetupItem:
+    """Return the item without its own command, if that would approve a value that a setup leaves unapproved."""
+    return item._replace(remedy="") if item.is_automatic and _list_derived(stored, item.values) else item
+
+
+def _generate_secret(form: str) -> str:
+    key = secrets.token_bytes(SECRET_BYTES)
+    return base64.urlsafe_b64encode(key).decode() if form == FERNET else (RANDOM if form == RANDOM else "") + key.hex()

@@ -1,0 +1,261 @@
+"""Deploys the application in a directory, and rolls it back. Used by ``swarmctl deploy`` and the Python API."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Container, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.applications.detection.procfile import collect_command_warnings
+from swarmbus.features.applications.detection.production_checks import warn_about_missing_services
+from swarmbus.features.applications.workflows.checks.migration_check import list_migration_warnings
+from swarmbus.features.applications.workflows.data.persistent_paths import apply_persistent_paths
+from swarmbus.features.applications.workflows.source.app_detection import (
+    AppDefinition,
+    default_stack_name,
+    read_app_definition,
+)
+from swarmbus.features.applications.workflows.source.app_setup import LoadedApp, SetupOffer
+from swarmbus.features.applications.workflows.source.app_stack_file import (
+    apply_app_manifest,
+    find_stack_file,
+    require_stack_name,
+)
+from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.deploying.deploy_output import (
+    format_app_summary,
+    format_plan_changes,
+    unexpanded_port_warnings,
+)
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
+from swarmbus.features.releases.workflows.planning.build import Programs
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.features.releases.workflows.rollback.rollback_target import guess_stack_name, report_rejection
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.app_source import (
+    compute_version_name,
+    detect_app_origin,
+    format_origin,
+    is_different_app,
+    is_same_app,
+    update_origin_label,
+)
+from swarmbus.features.releases.workflows.stack.options import (
+    DeployOptions,
+    check_stack_name,
+    load_stack,
+    read_stack_file,
+)
+from swarmbus.features.releases.workflows.stack.versions import (
+    PROGRAM,
+)
+from swarmbus.kit.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    SwarmError,
+)
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.spec.stack.file import StackFile
+
+_LISTED_MAX: Final = 5
+
+
+def check_app_name(name: str) -> None:
+    """Raise InvalidArgument if a name is not valid for an application."""
+    check_stack_name(name, "--name")
+
+
+async def load_app_directory(
+    context: Context,
+    directory: Path,
+    options: DeployOptions,
+    offer: SetupOffer,
+    files: Sequence[Path] = (),
+    *,
+    is_dry_run: bool = False,
+) -> tuple[StackFile, SourceDeploySettings]:
+    """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name.
+
+    ``files`` are stack files to merge and use instead of the directory's own. Unless this is a dry run, the
+    accepted part of ``offer`` is stored first.
+    """
+    sources = [await asyncio.to_thread(read_stack_file, str(directory / each)) for each in files]
+    app, printed = await _load_and_report(context, partial(_load_app, directory, options, files, sources))
+    if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
+        # The stored variables can add a release process, volumes, and attachments.
+        app, _ = await _load_and_report(context, partial(_load_app, directory, options, files, sources), printed)
+    is_default = not files and (
+        not options.name or options.name == await asyncio.to_thread(_guess_app_name, directory, ())
+    )
+    scope = HintScope(
+        offered=offer.offered,
+        has_default_name=is_default,
+        has_package_hint=offer.has_package_hint,
+        has_planned_setup=True,
+        keeps_replicas=bool(app.programs),
+    )
+    return app.file, app.settings._replace(hint_scope=scope)
+
+
+async def _load_and_report(
+    context: Context, load: Callable[[Context], Awaitable[LoadedApp]], printed: Container[str] = ()
+) -> tuple[LoadedApp, list[str]]:
+    """Return an application and its warnings. The new ones are printed, also before an error, which they may explain."""
+    warnings: list[str] = []
+    reporter = CallbackReporter(lambda event: warnings.append(event.message))
+    try:
+        return await load(Context(context.client, reporter, context.clock, context.ssh_targets)), warnings
+    finally:
+        for warning in (each for each in dict.fromkeys(warnings) if each not in printed):
+            context.output.print_to_stderr(warning)
+
+
+async def _load_app(
+    directory: Path, options: DeployOptions, files: Sequence[Path], sources: Sequence[tuple[str, str]], context: Context
+) -> LoadedApp:
+    if sources:
+        found = AppDefinition(", ".join(map(str, files)), "", {})
+    else:
+        found = await find_stack_file(context, directory, options.name, is_preview=options.ttl is not None)
+        sources = [(str(directory / found.file), found.text)]
+    for note in found.notes:
+        context.output.print_to_stderr(note)
+    file = await load_stack(context, sources, options, default_stack_name(directory))
+    if options.env_files and found.programs:
+        hint = f"to set the application's variables, run `swarmctl env set {file.name} --env-file FILE`"
+        raise InvalidArgument.at("--env-file", "only applies to a stack file", hint=hint)
+    file = replace(file, used_variables=found.used_variables)
+    existing = await list_stack_services(context, file.name)
+    file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)
+    own = _list_variable_names(file)
+    file = await apply_app_manifest(context, directory, file, existing, has_stack_file=not found.programs)
+    missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
+    for remark in (
+        *collect_command_warnings(found.programs, directory),
+        *missing,
+        *unexpanded_port_warnings(file.services),
+    ):
+        context.output.print_to_stderr(f"warning: {remark}")
+    file = await apply_persistent_paths(context, file, existing, may_drop=options.drops_settings)
+    if found.programs:
+        file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
+    version = await asyncio.to_thread(compute_version_name, directory, context.clock)
+    settings = SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
+    return LoadedApp(file, settings, found.programs, _list_variable_names(file) - own)
+
+
+def _list_variable_names(file: StackFile) -> frozenset[str]:
+    processes = filter(is_app_process, file.services)
+    return frozenset(entry.partition("=")[0] for each in processes for entry in each.task.container.env)
+
+
+def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:
+    """Return the stack with origin labels on its services.
+
+    Raises FailedPrecondition if the deployment would overwrite a different application that has the same name.
+    """
+    origin, known = detect_app_origin(directory), _find_origin_label(existing)
+    if not replaces:
+        is_disjoint = {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing)
+        if existing and is_disjoint and not is_same_app(known, origin):
+            others = ", ".join(sorted(each.name.removeprefix(f"{file.name}_") for each in existing)[:_LISTED_MAX])
+            raise _name_conflict_error(
+                file.name, f"stack {file.name} has the services {others}, and this directory defines none of them"
+            )
+        if known and is_different_app(known, origin):
+            raise _name_conflict_error(
+                file.name, f"{file.name} is a different application, deployed from {format_origin(known)}"
+            )
+    label = origin.label if replaces else update_origin_label(known, origin)
+
+    def with_label(spec: ServiceSpec) -> ServiceSpec:
+        if spec.annotations.name not in file.builds:
+            return spec
+        labels = {PROGRAM: label, **spec.annotations.labels}
+        return replace(spec, annotations=replace(spec.annotations, labels=labels))
+
+    return replace(file, services=tuple(map(with_label, file.services)))
+
+
+def _find_origin_label(existing: Sequence[Service]) -> str:
+    """Return the origin label of the services, or an empty string if they have none."""
+    return next(filter(None, (each.spec.annotations.labels.get(PROGRAM) for each in existing)), "")
+
+
+def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
+    error = FailedPrecondition(reason)
+    error.add_note(
+        f"deploy under another name with --name, or remove the existing stack first: swarmctl stack rm {name}"
+    )
+    error.add_note("if this is the same application, or you want to replace the existing one, use --replace")
+    return error
+
+
+def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, programs: Programs) -> list[str]:
+    toolchains = [toolchain for each in programs.values() for toolchain in each.toolchains]
+    lines = [f"warning: {warning}" for each in toolchains for warning in each.warnings]
+    native = sum(each.folder is not None for each in file.builds.values())
+    others = len(file.services) - native
+    return [
+        *lines,
+        format_app_summary(file.name, source, native, others, (each.summary for each in toolchains)),
+        *format_plan_changes(plan, has_unbuilt_images=native < len(file.builds)),
+    ]
+
+
+async def deploy_app(
+    deployment: Deployment, directory: Path, offer: SetupOffer, files: Sequence[Path] = ()
+) -> DeploymentPlan:
+    """Deploy the application of a directory. ``offer`` and ``files`` are as for ``load_app_directory``."""
+    name = deployment.options.name or await asyncio.to_thread(_guess_app_name, directory, files)
+    async with report_rejection(deployment, name):
+        file, settings = await load_app_directory(deployment.context, directory, deployment.options, offer, files)
+        plan = await deployment.run(file, settings)
+    if deployment.options.wait and deployment.is_complete:
+        offer.add_closing_notes(await list_migration_warnings(deployment.context, file.name, settings.hint_scope))
+    return plan
+
+
+async def roll_back(deployment: Deployment, directory: Path, version: str = "") -> DeploymentPlan:
+    """Roll back the application of a directory, as ``roll_back_stack`` does."""
+    context, options = deployment.context, deployment.options
+    name = options.name or await asyncio.to_thread(_local_app_name, directory)
+    existing = await list_stack_services(context, name)
+    if not existing:
+        raise NotFound(f"application {name!r} not found in the cluster")
+    known = "" if options.name else _find_origin_label(existing)
+    if known != "" and await asyncio.to_thread(lambda: is_different_app(known, detect_app_origin(directory))):
+        other = FailedPrecondition(f"{name} is a different application, deployed from {format_origin(known)}")
+        other.add_note(f"to roll back that application, use --name {name}")
+        raise other
+    return await roll_back_stack(deployment, name, version, is_app=True)
+
+
+def _guess_app_name(directory: Path, files: Sequence[Path]) -> str:
+    """Return the name of an application whose files may be invalid, or an empty string if it has none."""
+    try:
+        if files:  # A pipe can be read only once.
+            texts = (read_stack_file(str(directory / each))[1] for each in files if (directory / each).is_file())
+            return guess_stack_name(texts) or default_stack_name(directory)
+        return _local_app_name(directory)
+    except (SwarmError, OSError):
+        return ""
+
+
+def _local_app_name(directory: Path) -> str:
+    """Return the name of the application in a directory, even if its files are invalid, so that a rollback still works."""
+    try:
+        found = read_app_definition(directory)
+    except InvalidArgument:
+        return require_stack_name(directory)
+    named = "" if found is None or found.programs else guess_stack_name([found.text])
+    return named or require_stack_name(directory)

@@ -1,0 +1,126 @@
+"""Finds out what an application already has, so that ``core/setup`` can decide what it lacks. Changes nothing."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
+from swarmbus.features.applications.core.setup.model import AppState
+from swarmbus.features.applications.workflows.source.declared_variables import retain_generated_secrets
+from swarmbus.features.applications.workflows.source.manifest_adoption import has_only_failed
+from swarmbus.features.releases.core.chosen_port import find_site, with_chosen_port
+from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
+from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
+from swarmbus.kit.errors import PermissionDenied, Unimplemented
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port
+from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
+from swarmbus.kit.model.objects import Endpoint, Service
+from swarmbus.kit.model.published_addresses import list_published_addresses
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.databases import recognize_database
+from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.operations.context import Context
+from swarmbus.operations.reachability import find_public_hosts
+from swarmbus.spec.stack.file import StackFile
+
+_ASSIGNMENT: Final = re.compile(r"(?<![^\s;&])([A-Z_][A-Z0-9_]*)=(\S*)")
+
+
+def collect_environment(file: StackFile, stack: StackState, commands: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the processes get without attachments, including those that their commands set."""
+    deployed = [each for each in stack.specs.values() if is_app_process(each)]
+    specs = [retain_generated_secrets(each, deployed) for each in file.services if is_app_process(each)]
+    own = dict(entry.partition("=")[::2] for spec in specs for entry in spec.task.container.env)
+    inline = dict(found for line in commands.values() for found in _ASSIGNMENT.findall(line) if "$" not in found[1])
+    return {**own, **stack.variables.environment, **inline}
+
+
+async def fetch_app_state(
+    context: Context, file: StackFile, stack: StackState, existing: Sequence[Service], base: AppState
+) -> AppState:
+    """Return ``base`` with the facts from the stack and the cluster."""
+    processes, provider = [each for each in file.services if is_app_process(each)], load_setup_provider()
+    deployed = [each for each in existing if is_app_process(each.spec)]
+    others = [each for each in (*file.services, *stack.specs.values()) if not is_app_process(each)]
+    engines = {found.engine for each in (*others, *processes) if (found := recognize_database(each.task))}
+    uses = [use for each in processes for use in each.task.container.secrets]
+    state = base._replace(
+        secrets={name for use in uses for name in (use.target.name, use.secret_name.removeprefix(f"{file.name}_"))},
+        databases=() if provider is None else await provider.list_databases(context, file, stack),
+        servers={kind for kind, name in ENGINE_NAMES.items() if name in engines},
+        service_names={*stack.specs, *(each.annotations.name for each in file.services)},
+        is_native=all(x.task.driver == "process" and not x.task.container.read_only for x in processes),
+        has_release_job=any(map(is_unscheduled_job, processes)),
+        has_mounts=base.has_stack_file and not file.persistent_paths and any(map(_has_data_mount, processes)),
+        has_volumes=any(_has_data_mount(each.spec) for each in deployed) or await _has_unused_volume(context, file),
+        persistent_paths=file.persistent_paths,
+        has_processes=bool(deployed),
+        has_worked=bool(deployed) and not await has_only_failed(context, file.name),
+        is_preview=stack.is_preview,
+        can_create_databases=provider is not None,
+    )
+    return await _with_address(context, state, file, stack, existing)
+
+
+def _has_data_mount(spec: ServiceSpec) -> bool:
+    return any(each.type is not MountType.TMPFS and not each.read_only for each in spec.task.container.mounts)
+
+
+async def _has_unused_volume(context: Context, file: StackFile) -> bool:
+    """Return whether the stack has a volume that no service mounts, as it does after ``stack rm``."""
+    try:
+        keys = {get_volume_key(each.held) for each in await list_local_volumes(context.client)}
+    except (PermissionDenied, Unimplemented):
+        return False
+    own = [each for each in keys if each.name.startswith(f"{file.name}_")]
+    tasks = [each.spec.task for each in await context.client.services.list()] if own else []
+    # A database's volumes are `APP_db-TOKEN_data`, and belong to its services.
+    return any(not any(can_mount_volume(task, key) for task in tasks) for key in own)
+
+
+async def _with_address(
+    context: Context, state: AppState, file: StackFile, stack: StackState, existing: Sequence[Service]
+) -> AppState:
+    """Return the state with the address that the deployment will report. A port without a number gets a free one."""
+    if (site := find_site(file.services)) is None:
+        return state
+    port = site.endpoint.ports[0]
+    ingress = effective_port(port, site.annotations.labels).ingress
+    if stack.is_preview and not (ingress.sni or (ingress.http and ingress.http.hosts)):
+        port = replace(port, published_port=0)
+    site = replace(site, endpoint=replace(site.endpoint, ports=(port,)))
+    number = with_chosen_port([site], stack.variables.environment)[0].endpoint.ports[0].published_port
+    current = next((each.endpoint for each in existing if each.name == site.annotations.name), None)
+    if not number and current is not None and any(not each.published_port for each in current.spec.ports):
+        number = next((each.published_port for each in current.ports if each.target_port == port.target_port), 0)
+    chosen = 0 if number else await _choose_free_port(context, file)
+    endpoint = Endpoint(ports=(replace(port, published_port=number or chosen),))
+    service, nodes = (
+        Service(id=ServiceId(""), spec=site, endpoint=endpoint),
+        await context.client.nodes.list(stale=True),
+    )
+    address = next(list_published_addresses(service, nodes, await find_public_hosts(context, [site])), None)
+    if address is None or not address.host or WILDCARD in address.host:
+        return state
+    return state._replace(
+        host=f"[{address.host}]" if ":" in address.host else address.host,
+        url=f"{address.scheme}://{replace(address, is_http=True).authority}{address.path.rstrip('/')}",
+        chosen_port=chosen,
+    )
+
+
+async def _choose_free_port(context: Context, file: StackFile) -> int:
+    """Return a dynamic port, or 0 if none is free. It is random, because a user may not see other stacks' ports."""
+    services = await context.client.services.list()
+    endpoints = [*(x.endpoint or x.spec.endpoint for x in services), *(x.endpoint for x in file.services)]
+    free = sorted({*DYNAMIC_PORTS} - {port.published_port for each in endpoints for port in each.ports})
+    return secrets.choice(free) if free else 0

@@ -1,0 +1,170 @@
+"""Lists an application's variables for the dashboard, and previews and saves edits to them.
+
+Invariants:
+
+- Edits are saved only if the variables and the predicted effects are still those that the user saw.
+- Only the edited variables are written, so an admin approves no other value.
+- No database is copied to this host. Edits that would delete one are rejected before they are stored.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+import msgspec
+
+from swarmbus.client.client import Client
+from swarmbus.features.applications.workflows.data.saved_databases import DISABLE_COPY, select_replaced
+from swarmbus.features.applications.workflows.data.unsaved_databases import print_warning, search_services
+from swarmbus.features.releases.core.attachments import list_attachments
+from swarmbus.features.releases.records import PlanAction, ReleaseStep, VariableChanges
+from swarmbus.features.releases.workflows.deploying import variable_changes as environment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.variables_record import (
+    AppVariables,
+    add_variables,
+    apply_changes,
+    fetch_variables,
+)
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.context import CallbackReporter, Context
+
+
+class Variable(Value, frozen=True, kw_only=True):
+    name: str
+    value: str | None
+    """None if the user may not read it."""
+    needs_approval: bool
+    """Whether an admin must set or remove it, before an admin-only process can receive the variables."""
+
+
+class AttachedVariable(Value, frozen=True, kw_only=True):
+    name: str
+    origin: str
+    """The type and name of the attached object."""
+    is_pending: bool
+    """Whether the next deployment adds it."""
+
+
+class VariableList(Value, frozen=True, kw_only=True):
+    version: str
+    variables: tuple[Variable, ...]
+    attached: tuple[AttachedVariable, ...]
+    outdated: tuple[str, ...]
+    """The processes that have other variables than the stored ones."""
+
+
+class Preview(Value, frozen=True, kw_only=True):
+    restarted: tuple[str, ...]
+    rerun: tuple[str, ...]
+    """The one-time jobs that run again first."""
+    deferred: tuple[str, ...]
+    """The edited variables that take effect only at the next deployment."""
+    notes: tuple[str, ...]
+
+
+def compute_version(value: AppVariables | Preview) -> str:
+    return hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()
+
+
+async def list_variables(context: Context, app: str) -> VariableList:
+    services = await list_stack_services(context, app)
+    processes = _select_processes(app, services)
+    stored, can_read = await fetch_variables(context.client, app), await context.get_role() is not UserRole.VIEWER
+    admin_only = await fetch_admin_only(context, [each.spec for each in processes])
+    is_guarded = can_read and any(admin_only.describe(each.spec) for each in processes)
+    variables = tuple(
+        Variable(name=name, value=value if can_read else None, needs_approval=is_guarded and name in stored.unapproved)
+        for name, value in sorted(stored.environment.items())
+    )
+    outdated = environment.find_outdated_processes(processes if can_read else (), AppVariables(values=stored.values))
+    return VariableList(
+        version=compute_version(stored),
+        variables=variables,
+        attached=_list_attached(stored, processes),
+        outdated=tuple(each.name for each in outdated),
+    )
+
+
+def _select_processes(app: str, services: Sequence[Service]) -> list[Service]:
+    if not (processes := sorted((x for x in services if is_app_process(x.spec)), key=lambda each: each.name)):
+        raise NotFound(f"application {app!r} is not deployed")
+    return processes
+
+
+def _list_attached(stored: AppVariables, processes: Sequence[Service]) -> tuple[AttachedVariable, ...]:
+    applied = [each for process in processes for each in list_attachments(process.spec)]
+    keys, names = {(x.noun, x.name, x.prefix) for x in applied}, {each.name for each in processes}
+    pending = (x for x in stored.requests if (x.noun, x.name, x.prefix) not in keys and x.service in {"", *names})
+    found = {(name, f"{x.noun} {x.name}", False) for x in applied for name in x.variables}
+    found |= {(name, f"{x.noun} {x.name}", True) for x in pending for name in (f"{x.prefix}_URL", *x.templates)}
+    return tuple(AttachedVariable(name=name, origin=origin, is_pending=waits) for name, origin, waits in sorted(found))
+
+
+async def preview_edits(
+    client: Client, app: str, version: str, changes: environment.Changes
+) -> tuple[AppVariables, Preview]:
+    """Return the stored variables, and the effects of edits. Raises Conflict unless the variables have this version."""
+    notes: list[str] = []
+    context = Context(client, CallbackReporter(lambda event: notes.append(event.message)))
+    if (role := await context.get_role()) is UserRole.VIEWER:
+        raise PermissionDenied("viewers cannot change variables")
+    if not changes:
+        raise InvalidArgument.at("changes", "must not be empty")
+    environment.check_variables(changes)
+    processes = _select_processes(app, await list_stack_services(context, app))
+    if compute_version(old := await fetch_variables(client, app)) != version:
+        raise environment.make_outdated_error(app)
+    unapproved = () if role is UserRole.ADMIN else tuple(changes)
+    new = apply_changes(old, VariableChanges(values=dict(changes), unapproved=unapproved))
+    admin_only = await fetch_admin_only(context, [each.spec for each in processes])
+    for process in processes:
+        add_variables(process.spec, new, admin_only)
+    steps = await environment.predict_steps(context, app, processes, changes, new)
+    await _check_databases(context, app, processes, steps, new)
+    replaced = (each for each in _list_attached(old, processes) if changes.get(each.name) is not None)
+    notes += (f"warning: {each.name} replaces the value from {each.origin}" for each in replaced)
+    updated = [each for each in steps if each.verb is PlanAction.UPDATE]
+    jobs = {each.name for each in processes if is_unscheduled_job(each.spec)}
+    return old, Preview(
+        restarted=tuple(each.name for each in updated if each.name not in jobs),
+        rerun=tuple(each.name for each in updated if each.name in jobs),
+        deferred=tuple(environment.list_deferred_names(changes, processes) if steps else sorted(changes)),
+        notes=tuple(notes),
+    )
+
+
+async def _check_databases(
+    context: Context, app: str, processes: Sequence[Service], steps: Sequence[ReleaseStep], new: AppVariables
+) -> None:
+    """Raise FailedPrecondition if the steps delete a database, unless the application has opted out of copies."""
+    found = await search_services(context, processes) if steps else []
+    if not (lost := [each for each in select_replaced(found, steps) if each.task is not None]):
+        return
+    if new.values.get(DISABLE_COPY) == "1":
+        print_warning(context, lost, "the restart deletes that data", has_hint=False)
+        return
+    paths = list(dict.fromkeys(each.path for each in lost))
+    error = FailedPrecondition(f"a restart would delete the SQLite database {', '.join(paths)}, so nothing was saved")
+    error.add_note(f"to keep such data, {format_database_remedy(lost[0].service.spec, paths)}")
+    error.add_note(f"`swarmctl env set {app}` saves a copy on your computer before the restart")
+    error.add_note(f"to discard such data from now on, set `{DISABLE_COPY}=1`")
+    raise error
+
+
+async def save_edits(deployment: Deployment, app: str, version: str, changes: environment.Changes, seen: str) -> None:
+    """Store edits, and start their release if they need one. ``seen`` is the version of their preview."""
+    assert not deployment.options.stores_copies, "a task could fill this host's disk"
+    old, preview = await preview_edits(deployment.context.client, app, version, changes)
+    if compute_version(preview) != seen:
+        raise environment.make_outdated_error(app)
+    await environment.change_variables(deployment, app, changes, expected=old)

@@ -1,1 +1,0 @@
-"""Workflows for a deployed application: its environment variables and one-off tasks."""

@@ -1,0 +1,1 @@
+"""Starts releases, follows them, and reports their outcome."""

@@ -1,0 +1,439 @@
+"""Deploys a stack as a release, and follows that release. Used by the deploy commands and the Python API."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import aclosing, suppress
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.features.applications.workflows.data import unsaved_databases
+from swarmbus.features.applications.workflows.data.carried_data import carry_data_over, check_excluded_data
+from swarmbus.features.applications.workflows.data.saved_databases import save_databases, select_replaced_by_plan
+from swarmbus.features.releases.core.rollout.failures import decode_error
+from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
+from swarmbus.features.releases.records import (
+    HintScope,
+    Release,
+    ReleasePlan,
+    ReleaseState,
+    ReleaseStatus,
+    ReleaseStep,
+    check_is_latest,
+    pack_plan,
+)
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result
+from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
+from swarmbus.features.releases.workflows.planning import apply
+from swarmbus.features.releases.workflows.planning.build import (
+    Programs,
+    build_and_push,
+    package_apps,
+    specs_for_plan,
+    warn_about_files,
+)
+from swarmbus.features.releases.workflows.planning.drift import find_manual_changes
+from swarmbus.features.releases.workflows.planning.order import find_release_job
+from swarmbus.features.releases.workflows.planning.plan import (
+    DeploymentPlan,
+    ServiceStep,
+    format_short_difference,
+    manual_change_lines,
+)
+from swarmbus.features.releases.workflows.planning.planner import prepare_deployment
+from swarmbus.features.releases.workflows.planning.volume_trust import check_volume_trust
+from swarmbus.features.releases.workflows.previews.ttl import record_expiry
+from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
+from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.port_changes import find_dropped_controls
+from swarmbus.features.releases.workflows.rollout.rollout import Rollout
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.rollout.transient import is_transient
+from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
+from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.published_addresses import list_published_addresses
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.model.workloads.scaling_text import describe_promotion
+from swarmbus.operations.context import Context
+from swarmbus.operations.reachability import Reachability, find_public_hosts
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.secret_changes import ObjectDeployStep
+
+RECONNECT_S: Final = 60.0
+RECONNECT_PAUSE_S: Final = 0.5
+_WATCHED_STATES: Final = frozenset({ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK})
+
+
+class SourceDeploySettings(NamedTuple):
+    """The extra settings for a stack that is deployed from its source directory.
+
+    Unlike with other stacks, deploying it reruns its failed jobs, and a failure rolls it back by default.
+    """
+
+    source: str
+    """The origin and version of the source code, for the release history."""
+    describe: Callable[[DeploymentPlan, Programs], Sequence[str]]
+    """Returns the summary lines that are shown before the upload, instead of a message for each step. It may block."""
+    hint_scope: HintScope = HintScope()
+
+
+class _EventReplay:
+    """Shows the events of a release that runs on the leader."""
+
+    def __init__(self, context: Context, observer: DeploymentObserver) -> None:
+        self._context = context
+        self._observer = observer
+        self._failed: set[tuple[str, str]] = set()
+        self._show_progress: Callable[[Progress], None] | None = None
+
+    def show(self, event: ReleaseEvent) -> None:
+        if event.applied_id:
+            self._observer.on_service_applied(event.applied_id)
+        elif event.note:
+            self._context.output.print_to_stderr(event.note)
+        elif event.waits_for:
+            self._show_progress = self._observer.make_progress_callback(event.waits_for)
+        elif event.progress is not None and self._show_progress is not None:
+            self._show_progress(event.progress)
+        elif (
+            (error := event.error)
+            and error.service
+            and (key := (error.service, error.message[:100])) not in self._failed
+        ):
+            self._failed.add(key)
+            self._observer.on_service_failed(error.service, decode_error(error))
+
+
+class Deployment:
+    """One deployment or rollback. A service that doesn't work is recorded in ``failures``; other errors are raised."""
+
+    def __init__(self, context: Context, options: DeployOptions, observer: DeploymentObserver) -> None:
+        self.context = context
+        self.options = options
+        self.observer = observer
+        self.status = ReleaseStatus()
+        self.stack = ""
+        """The stack's name, once ``run`` has its file."""
+        self.number = 0
+        """The number of the release, or 0 if the cluster didn't record it."""
+        self.is_skipped = False
+        """Whether a rollback started no release, because that could have undone another deployment."""
+        self._reachability = Reachability(context, {})
+        self._is_finished_by_leader = True
+        """Whether the release itself applies x-backup and prunes. A leader of version 0.3.0 leaves that to the client."""
+
+    @property
+    def failures(self) -> dict[str, SwarmError]:
+        """The error of each service that failed, by service name, in the order in which they were detected."""
+        return {each.service: decode_error(each) for each in self.status.errors if each.service}
+
+    @property
+    def is_complete(self) -> bool:
+        return not self.status.errors and not self.status.awaiting_promotion
+
+    async def run(self, file: StackFile, app: SourceDeploySettings | None = None) -> DeploymentPlan:
+        """Deploy a stack, and return the plan that was applied."""
+        context, note, self.stack = self.context, self.context.output.print_to_stderr, file.name
+        context.output.on_interrupt = "interrupted: no service was changed"
+        file, end, planner = await prepare_deployment(context, file, self.options)
+        await warn_about_files(context, file.builds, is_app=app is not None)
+        await self._check_preconditions(file)
+        existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
+        async with package_apps(
+            context, file.builds, file.services, existing.values(), planner.snapshot.variables, scope
+        ) as programs:
+            # Plan before uploading, so that a rejected deployment uploads nothing.
+            plan = await planner.build_plan(
+                replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
+            )
+            if app is not None:
+                for line in await asyncio.to_thread(
+                    app.describe, await apply.with_failed_jobs(context, plan), programs
+                ):
+                    note(line)
+            services = await build_and_push(context, file.builds, file.services, programs, self.observer.build_log)
+        file = replace(file, services=services)
+        if file.builds or app is not None:
+            plan = await planner.refresh_plan(plan, file, exclusive=app is not None)
+        for remark in plan.remarks:
+            note(f"warning: {remark}")
+        # If the stack's expiry time changed, refresh the plan. The stack may have expired already, in which case the
+        # cluster was removing its objects until now.
+        if await record_expiry(context, file.name, end):
+            plan = await planner.refresh_plan(plan, file)
+        for provider in planner.providers:
+            await provider.apply()
+            plan = await apply.with_provided_ids(context, plan)
+        databases = await self._protect_data(file, plan, planner.snapshot.services)
+        before, plan = plan, await apply.apply_stack_resources(context, file, plan)
+        await self._report_warnings(plan)
+        plan = await apply.with_failed_jobs(context, plan)
+        rotated = [each for each in plan.payloads if each.verb == "rotate"]
+        release = ReleasePlan(
+            stack=plan.stack,
+            source=app.source if app else ", ".join(name for name, _ in file.sources),
+            file="---\n".join(text if text.endswith("\n") else f"{text}\n" for _, text in file.sources),
+            steps=to_release_steps(plan.steps),
+            rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
+            rollback_targets=await _find_rollback_targets(context, before, rotated),
+            built=tuple(file.builds),
+            is_app=app is not None,
+            hint_scope=app.hint_scope if app else HintScope(),
+            backups=encode_backups(file),
+            pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
+        )
+        await carry_data_over(context, file, databases, may_drop=self.options.drops_settings)
+        is_applied = await self.release(release, release_job=find_release_job(file))
+        if app is not None and self.options.wait:
+            await unsaved_databases.warn_after_deployment(context, file.name, app.hint_scope)
+        await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
+        if is_applied and release.backups and not self.status.has_backups:
+            await apply_backup_jobs(context, release.backups)
+        if not self.is_complete:
+            # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
+            return plan
+        removed = self.status.pruned
+        if removed is None:  # With --detach, try now. The leader tries again once the old tasks have stopped.
+            is_left = self.options.keeps_order and self._is_finished_by_leader
+            removed = release.pruned if is_left else await prune_objects(context, release.pruned)
+        left = set(release.pruned) - set(removed)
+        payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
+        return replace(plan, payloads=tuple(payloads))
+
+    async def check_is_current(self, stack: str) -> None:
+        """Raise Conflict if the options expect another latest release. The leader checks that again."""
+        if self.options.follows is not None:
+            with suppress(Unimplemented):
+                check_is_latest(self.options.follows, await self.context.client.releases.list(stack))
+
+    async def _check_preconditions(self, file: StackFile) -> None:
+        await self.check_is_current(file.name)
+        await check_volume_trust(self.context, file, is_confirmed=self.options.drops_settings)
+        await check_excluded_data(self.context, file, may_drop=self.options.drops_settings)
+
+    async def _protect_data(
+        self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]
+    ) -> list[unsaved_databases.UnsavedDatabase]:
+        """Check the volumes again, and save the databases that the plan deletes. Return all databases of the tasks.
+
+        This follows the build, during which a task can be replaced or create its database.
+        """
+        context, is_confirmed = self.context, self.options.drops_settings
+        if warning := await check_volume_trust(context, file, is_confirmed=is_confirmed):
+            context.output.print_to_stderr(f"warning: {warning}")
+        found = await unsaved_databases.search_services(context, services)
+        replaced = select_replaced_by_plan(found, plan)
+        await save_databases(context, file.name, replaced, carried=file.persistent_paths, may_drop=is_confirmed)
+        return found
+
+    async def release(self, plan: ReleasePlan, *, release_job: str = "") -> bool:
+        """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""
+        context, plan = self.context, await self._with_check_path(self._with_options(plan, release_job))
+        plan = replace(plan, public_hosts=await find_public_hosts(context, plan.specs.values()))
+        context.output.on_interrupt = (
+            f"interrupted: run `swarmctl stack history {plan.stack}` to see whether the release started"
+        )
+        started = None
+        if len(msgspec.msgpack.encode(plan)) > PLAN_BYTES_MAX or len(pack_plan(plan)) > PACKED_PLAN_BYTES_MAX:
+            context.output.print_to_stderr(
+                "warning: the stack is too large to be recorded as a release, so this command must run until its end"
+            )
+        else:
+            with suppress(Unimplemented):
+                started = await context.client.releases.start(plan)
+        if started is None:
+            await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
+        else:
+            await self._follow(started, plan)
+        context.output.on_interrupt = ""
+        for name in self.status.awaiting_promotion:
+            context.output.print_to_stderr(describe_promotion(name))
+        for warning in self.status.warnings:
+            context.output.print_to_stderr(f"warning: {warning}")
+        await self._check_reachability(plan)
+        if self.number and self.status.errors:
+            context.output.print_to_stderr(f"release {self.number} of {plan.stack}: {self.status.state}")
+        if self.status.errors and self.options.wait:
+            with suppress(SwarmError):  # The release's own error matters more.
+                for line in await describe_failed_release(context, plan, self.status):
+                    context.output.print_to_stderr(line)
+        if stopped := next((each for each in self.status.errors if not each.service), None):
+            if not (stopped.code == Code.CONFLICT and self.failures and self.status.state is ReleaseState.ROLLED_BACK):
+                raise decode_error(stopped)
+            context.output.print_to_stderr(f"warning: {stopped.message}")  # The failure determines the exit code.
+        return self.status.applied == len(plan.steps)
+
+    async def _check_reachability(self, plan: ReleasePlan) -> None:
+        self._reachability = Reachability(self.context, plan.public_hosts)
+        if not self.status.errors and any(each.endpoint.ports for each in plan.specs.values()):
+            with suppress(SwarmError):
+                services = await list_stack_services(self.context, plan.stack)
+                await self._reachability.check(services, is_running=self.options.wait)
+
+    def _with_options(self, plan: ReleasePlan, release_job: str) -> ReleasePlan:
+        options, steps = self.options, plan.steps
+        if options.wait or (options.keeps_order and plan.is_rollback):
+            count = sum(1 for _ in takewhile(lambda step: step.spec is None, reversed(steps)))
+            plan = replace(plan, steps=steps[: len(steps) - count], removals=steps[len(steps) - count :])
+        elif not plan.is_app and not options.keeps_order:
+            plan = replace(plan, steps=tuple(replace(step, needs=(), after_backing=()) for step in steps))
+        elif plan.is_app and plan.previous_variables is None:
+            waits = (tuple(each for each in step.needs if release_job in (step.name, each.service)) for step in steps)
+            plan = replace(
+                plan, steps=tuple(replace(step, needs=after) for step, after in zip(steps, waits, strict=True))
+            )
+        return replace(
+            plan,
+            rolls_back=plan.is_app or plan.is_rollback if options.rolls_back is None else options.rolls_back,
+            timeout_s=options.timeout_s,
+            idle_s=options.idle_s,
+            watch_s=options.watch_s,
+            quiet=options.quiet,
+            follows=options.follows,
+            is_detached=not (options.wait or options.keeps_order or plan.is_app),
+        )
+
+    async def _with_check_path(self, plan: ReleasePlan) -> ReleasePlan:
+        """Return the plan with the path of the options or, by default, of the last deployment, even if it failed."""
+        path = self.options.check_path
+        if path == DEFAULT_PATH:
+            return replace(plan, check_path="/", is_path_chosen=False)
+        if path is not None:
+            return replace(plan, check_path=path, is_path_chosen=True)
+        releases = self.context.client.releases
+        with suppress(Unimplemented, NotFound):
+            history = () if plan.restores else await releases.list(plan.stack)
+            last = next((each for each in reversed(history) if not each.is_partial), None)
+            earlier = None if last is None else (await releases.get(plan.stack, last.number)).plan
+            if last is not None and earlier is not None and earlier.has_chosen_path:
+                self.context.output.print_to_stderr(
+                    f"using --check-path {earlier.check_path or 'none'}, as in release {last.number}; "
+                    f"to reset it, deploy with --check-path {DEFAULT_PATH}"
+                )
+                return replace(plan, check_path=earlier.check_path, is_path_chosen=True)
+        return plan
+
+    async def _save(self, status: ReleaseStatus) -> None:
+        self.status = status
+
+    async def _follow(self, release: Release, plan: ReleasePlan) -> None:
+        """Show a release's events until it finishes or needs a promotion. Without ``wait``, stop once it is applied."""
+        replay, cursor = _EventReplay(self.context, self.observer), ""
+        self.number, self.status = release.number, ReleaseStatus()
+        self.context.output.on_interrupt = (
+            f"stopped waiting; the cluster continues release {release.number}. Run `swarmctl stack history "
+            f"{release.stack}` to see its outcome"
+        )
+        # The leader keeps the order, so this client needs to wait for a job only if it has work to do afterward.
+        if not self.options.wait and (plan.backups or plan.pruned):
+            stored = (await self.context.client.releases.get(release.stack, release.number)).plan
+            self._is_finished_by_leader = stored is not None and bool(stored.backups or stored.pruned)
+        leaves_jobs = self.options.keeps_order and self._is_finished_by_leader
+
+        def is_shown(event: ReleaseEvent) -> bool:
+            return self.options.wait or not (event.is_verifying or (leaves_jobs and event.waits_for))
+
+        while self.status.state in _WATCHED_STATES:
+            reply = await self._fetch_progress(release, cursor)
+            cursor, self.status = reply.cursor, reply.status or self.status
+            events = list(takewhile(is_shown, reply.events))
+            for event in events:
+                replay.show(event)
+            is_applied = len(events) < len(reply.events) or self.status.applied == len(plan.steps)
+            if not self.options.wait and is_applied:
+                errors = tuple(each for each in self.status.errors if not each.service and each.code != Code.CONFLICT)
+                self.status = ReleaseStatus(
+                    applied=len(plan.steps), has_backups=self._is_finished_by_leader, errors=errors
+                )
+                return
+        for error in self.status.errors:
+            replay.show(ReleaseEvent(error=error))  # Its event may have been lost with the leader.
+
+    async def _fetch_progress(self, release: Release, cursor: str) -> ReleaseProgress:
+        """Return a release's next events. The release continues without this client, so wait for a restarting manager."""
+        deadline = self.context.clock.monotonic() + RECONNECT_S
+        while True:
+            try:
+                return await self.context.client.releases.follow(release, cursor)
+            except SwarmError as error:
+                if not is_transient(error) or self.context.clock.monotonic() >= deadline:
+                    error.add_note(f"run `swarmctl stack history {release.stack}` to see the outcome of the release")
+                    raise
+            await asyncio.sleep(RECONNECT_PAUSE_S)
+
+    async def describe_result(self, stack: str, *, as_lines: bool) -> str:
+        """Return the text that states which version runs after a complete deployment, and where it can be reached."""
+        if self.is_skipped:
+            return f"{stack} was not changed"
+        services, addresses = await list_stack_services(self.context, stack), self.status.addresses
+        # Omit one-time jobs from the report, because a rollback leaves them at the newer version.
+        running = [each for each in services if not is_unscheduled_job(each.spec)] or services
+        if not self.options.wait:
+            nodes = await self.context.client.nodes.list(stale=True)
+            hosts = self._reachability.public_hosts
+            addresses = tuple(address for each in running for address in list_published_addresses(each, nodes, hosts))
+        addresses = tuple(map(self._reachability.annotate, addresses))
+        return format_deploy_result(
+            stack, running, addresses, is_ready=self.options.wait, as_lines=as_lines, ailing=self.status.tolerated
+        )
+
+    async def _report_warnings(self, plan: DeploymentPlan) -> None:
+        note = self.context.output.print_to_stderr
+        for each in plan.payloads:
+            if each.why:
+                outcome = "rotated" if each.verb == "rotate" else "unchanged"
+                note(f"warning: {each.noun} {each.name} is {outcome}: {each.why}")
+        if plan.default_network_warning:
+            note(f"warning: {plan.default_network_warning}")
+        if not self.options.quiet:
+            for notice in plan.notices:
+                note(notice)
+        plan = replace(plan, by_hand=await find_manual_changes(self.context, plan))
+        for line in manual_change_lines(plan, format_short_difference):
+            note(f"warning: {line[2:]}")
+
+
+def to_release_steps(steps: Iterable[ServiceStep]) -> tuple[ReleaseStep, ...]:
+    shared = set(ReleaseStep.__struct_fields__) - {"needs"}
+    return tuple(ReleaseStep(needs=step.after, **{name: getattr(step, name) for name in shared}) for step in steps)
+
+
+async def _find_rollback_targets(
+    context: Context, plan: DeploymentPlan, rotated: Iterable[ObjectDeployStep]
+) -> dict[str, ServiceSpec]:
+    """Return the specs from before a config's rotation, or from before an update of which no task runs."""
+    configs = {each.name for each in rotated if each.noun == "config"}
+    services = {each.name: each for each in await list_stack_services(context, plan.stack)}
+    targets = {}
+    for step in plan.steps:
+        if step.old is None or step.spec is None or step.name not in services:
+            continue
+        if any(each.config_name in configs for each in step.old.task.container.configs):
+            targets[step.name] = step.old
+        if step.spec != step.old and (earlier := await _find_spec_before_stalled_update(context, services[step.name])):
+            targets[step.name] = earlier
+    return targets
+
+
+async def _find_spec_before_stalled_update(context: Context, service: Service) -> ServiceSpec | None:
+    update, previous = service.update_status, service.previous_spec
+    if previous is None or update is None or update.state not in {UpdateState.UPDATING, UpdateState.PAUSED}:
+        return None
+    # The cluster sets a failure action for its own updates, such as a rotation, whose previous spec may be older.
+    if update.on_failure is not None or any(find_dropped_controls(service.spec, previous)):
+        return None
+    if get_canary_status(service) is not None:  # The cluster keeps the stable version as the target.
+        return None
+    async with aclosing(context.client.services.progress(service.id)) as found:
+        slots = (await anext(found)).slots
+    return None if any(each.current and each.state is TaskState.RUNNING for each in slots) else previous

@@ -1,0 +1,73 @@
+"""Keeps a deployment from silently removing a port's access controls, a persistent path, or a target's base.
+
+Invariant: without an explicit option, a stack file can't remove a control, or revert a known manual change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from swarmbus.features.releases.workflows.planning.drift import fetch_deployed_spec
+from swarmbus.features.releases.workflows.planning.plan import ServiceStep
+from swarmbus.features.releases.workflows.rollout.port_changes import (
+    find_controls_lost_in_move,
+    find_dropped_controls,
+    get_controls_by_route,
+)
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.scaling_specs import ScaleTarget
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.syntax.scaling_syntax import format_target_value
+from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
+from swarmbus.kit.model.workloads.scaling import get_percentage_base
+from swarmbus.operations.context import Context
+
+
+async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep], *, is_allowed: bool) -> list[str]:
+    """Return a warning for each such setting that changes. Raises FailedPrecondition if that needs ``is_allowed``."""
+    warnings = []
+
+    async def confirm(change: str, *, needs_option: bool, cause: str = "", remedy: str = "") -> None:
+        # A viewer can only plan, and can't see which spec was deployed.
+        if needs_option and not is_allowed and await context.get_role() is not UserRole.VIEWER:
+            error = FailedPrecondition(f"the deployment {change}{cause}")
+            error.add_note(
+                f"{remedy or 'put this value in the stack file'}, or confirm the change with --drop-settings"
+            )
+            raise error
+        warnings.append(f"the deployment {change}")
+
+    for step in steps:
+        for control, wanted in find_controls_lost_in_move(step.old, (each.spec for each in steps if each.spec)):
+            await confirm(f"removes or changes {control}", needs_option=not wanted)
+        if step.old and step.spec:
+            if paths := list_dropped_paths(list_persistent_paths(step.old), list_persistent_paths(step.spec)):
+                change = f"keeps {step.name} from seeing its data in {', '.join(paths)}, which stays on its volume"
+                remedy = "run `swarmctl deploy` in the application's directory, which applies PERSISTENT_PATHS"
+                await confirm(change, needs_option=True, remedy=remedy)
+            for target in find_orphaned_targets(step.old, step.spec):
+                change = f"removes the {target.metric} reservation or limit of {step.name}"
+                await confirm(
+                    f"{change}, to which its target of {format_target_value(target)} refers", needs_option=True
+                )
+        if not (step.old and step.spec and (dropped := sorted(set(find_dropped_controls(step.old, step.spec))))):
+            continue
+        # A generated stack file has copies of manual controls, but omits them when the driver changes.
+        deployed = await fetch_deployed_spec(context, step) if step.old.task.driver == step.spec.task.driver else None
+        in_file = {} if deployed is None else get_controls_by_route(deployed)
+        for route, name, value, wanted in dropped:
+            last = in_file.get(route, {}).get(name)
+            change = f"removes or changes {name}={value} on port {route.target} of {step.name}"
+            is_manual = last != value and wanted in {"", last}
+            cause = ", which may have been set outside the stack file" if is_manual else ""
+            await confirm(change, needs_option=is_manual or not wanted, cause=cause)
+    return warnings
+
+
+def find_orphaned_targets(old: ServiceSpec, new: ServiceSpec) -> Iterator[ScaleTarget]:
+    """Yield each percentage target that a new spec keeps without the reservation or limit that it refers to."""
+    if old.autoscale is not None and new.autoscale is not None:
+        for target in (each for each in new.autoscale.targets if each.is_percent and each in old.autoscale.targets):
+            if get_percentage_base(old, target.metric) and not get_percentage_base(new, target.metric):
+                yield target

@@ -1,0 +1,1 @@
+"""Preview environments, and the expiry of stacks."""

@@ -1,0 +1,87 @@
+"""Reads and writes the record of when a stack expires. Used to deploy, list, and remove stacks."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from swarmbus.client import parsing
+from swarmbus.client.client import Client
+from swarmbus.features.releases.workflows.previews.previews import convert_to_preview, find_preview_volumes
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.objects import LocalVolume, get_stack_name
+from swarmbus.kit.model.retained_objects import outlives_stack
+from swarmbus.kit.model.specs import Annotations, ConfigSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.model.workloads.stack_expiry import (
+    EXPIRY_LABEL,
+    StackEnd,
+    expires_with_stack,
+    expiry_record_name,
+    find_stack_expiry,
+)
+from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.spec.stack.file import StackFile
+
+_EXPIRY_CONFIG_DATA = b"The stack goes by itself at the time that the label swarmbus.ends names.\n"
+
+
+async def list_stack_expiries(context: Context) -> dict[str, StackEnd]:
+    """Return the expiry of each stack that has one, by stack name."""
+    records = await context.client.configs.list(Filters(labels={EXPIRY_LABEL: ""}), bare=True)
+    stacks = {each.spec.annotations.labels.get(STACK_LABEL, "") for each in records}
+    return {stack: expiry for stack in stacks if (expiry := find_stack_expiry(stack, records)) is not None}
+
+
+async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tuple[StackFile, StackEnd | None]:
+    """Return the file to deploy and the stack's expiry.
+
+    Raises FailedPrecondition if a permanent stack is given a TTL.
+    """
+    known = (await list_stack_expiries(context)).get(file.name)
+    if ttl is None:
+        if known is None:
+            return file, None
+        remark = f"{file.name} was due to expire on {known.time}; deploying it without --ttl makes it permanent"
+        return replace(file, remarks=(*file.remarks, remark)), None
+    ttl_s = parsing.parse_duration_s(ttl, "--ttl")
+    if ttl_s <= 0:
+        raise InvalidArgument.at("--ttl", "must be greater than 0", ttl, "use a duration such as 3d")
+    services = await context.client.services.list()
+    own = [each for each in services if get_stack_name(each) == file.name]
+    expiring = [each.spec.annotations for each in own if not outlives_stack(each.spec.annotations)]
+    if own and (known is None or not all(expires_with_stack(each.labels, file.name) for each in expiring)):
+        error = FailedPrecondition(f"stack {file.name} is permanent, and --ttl would make it expire")
+        error.add_note(f"give the preview its own name: --name {file.name}-copy --ttl {ttl}")
+        raise error
+    existing_volumes = [get_volume_key(each.held) for each in await list_local_volumes(context.client)]
+    # Use the later of the cluster's time and the local time, so that one wrong clock can't shorten the TTL.
+    now = max(await fetch_cluster_time(context), context.clock.wall())
+    expiry = StackEnd(stack=file.name, at=now + ttl_s, volumes=find_preview_volumes(file, existing_volumes, known))
+    others = [each for each in services if get_stack_name(each) != file.name]
+    return convert_to_preview(file, others, existing_volumes, expiry), expiry
+
+
+async def record_expiry(context: Context, stack: str, expiry: StackEnd | None) -> bool:
+    """Record a stack's expiry in the cluster, or remove the record if ``expiry`` is None. Return whether it changed."""
+    known = (await list_stack_expiries(context)).get(stack)
+    if known == expiry:
+        return False
+    if expiry is None:
+        await context.client.configs.remove(expiry_record_name(stack))
+        return True
+    annotations = Annotations(name=expiry_record_name(stack), labels=expiry.labels)
+    try:
+        await context.client.configs.update(
+            expiry_record_name(stack),
+            lambda old: replace(old, annotations=replace(annotations, name=old.annotations.name)),
+        )
+    except NotFound:
+        await context.client.configs.create(ConfigSpec(annotations=annotations, data=_EXPIRY_CONFIG_DATA))
+    return True
+
+
+async def list_local_volumes(client: Client) -> tuple[LocalVolume, ...]:
+    """Return the cluster's local volumes."""
+    return tuple(each.volume for each in await client.volumes.list_local())

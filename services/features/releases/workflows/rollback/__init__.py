@@ -1,0 +1,1 @@
+"""Restores an earlier release of a stack."""

@@ -1,0 +1,339 @@
+"""Restores an earlier release of a stack, as a new release.
+
+Invariant: a rollback never reruns a one-time service, restores a secret or an application's variable, or drops an
+access control without an explicit option.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from swarmbus.features.applications.workflows.data.saved_databases import save_databases, select_replaced
+from swarmbus.features.applications.workflows.data.unsaved_databases import search_services
+from swarmbus.features.releases import records
+from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
+from swarmbus.features.releases.workflows.planning.admission import admit_plan
+from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs, select_current_versions
+from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
+from swarmbus.features.releases.workflows.planning.handovers import fetch_volume_notices
+from swarmbus.features.releases.workflows.planning.order import hand_over_first, takes_over
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
+from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
+from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
+from swarmbus.features.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
+from swarmbus.features.releases.workflows.rollout.port_changes import find_dropped_controls, list_port_conflicts
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services, resolve_secret_and_config_ids
+from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
+from swarmbus.features.releases.workflows.stack.versions import (
+    PLATFORMS,
+    VERSIONS,
+    find_rollback_image,
+    parse_image_version,
+    rolled_back_spec,
+)
+from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.security.registry_logins import find_repository_login, is_same_registry, with_login
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.syntax.image_names import is_immutable_reference
+from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.operations.admin_only import AdminOnly, describe_operator_access, fetch_admin_only
+from swarmbus.operations.context import Context
+from swarmbus.spec.stack.file import StackFile
+
+
+async def roll_back_stack(
+    deployment: Deployment, stack: str, to: str = "", *, is_app: bool = False, is_dry_run: bool = False
+) -> DeploymentPlan:
+    """Restore the previous release, or the one with the number or version ``to``, and return the changes.
+
+    A dry run prints the same warnings, and changes nothing.
+    """
+    context = deployment.context
+    context.output.on_interrupt = "interrupted: no service was changed"
+    await deployment.check_is_current(stack)
+    services = await list_stack_services(context, stack, with_retained=True)
+    existing = [each for each in services if not is_retained(each.spec.annotations)]
+    history: Sequence[records.Release] = ()
+    with suppress(Unimplemented):
+        history = await context.client.releases.list(stack)
+    if not existing and not (history and history[-1].state is records.ReleaseState.FAILED):
+        only_retained = f"stack {stack} has only retained services, which a rollback never changes"
+        raise FailedPrecondition(only_retained) if services else NotFound(f"there is no stack {stack!r}")
+    search = TargetSearch(context, history, existing, {each.name for each in services if each not in existing})
+    if not to and await search.follows_rejection():
+        if not is_dry_run:
+            await context.client.releases.report_rejection(stack, is_handled=True)
+        return _skip(deployment, stack, "your last deployment was rejected or superseded", _format_repeat_hint(stack))
+    found = await (search.find_named(to) if to else search.find_previous())
+    if found is None:
+        release = records.ReleasePlan(stack=stack, source="rollback")
+        steps = _plan_image_rollback(context, stack, existing, history, to)
+    else:
+        number, target = found.number, found.plan
+        release = records.ReleasePlan(
+            stack=stack, source=f"rollback to {number}", file=target.file, restores=number, check_path=target.check_path
+        )
+        release = replace(release, is_path_chosen=target.is_path_chosen)
+        steps = await _plan_restore(deployment, found, existing)
+        active = [each.number for each in history if each.state.is_active]
+        if active and not to and all(each.verb is records.PlanAction.LEAVE for each in steps):
+            hint = f"to cancel that release, run `swarmctl stack rollback --to {number} {stack}`"
+            return _skip(deployment, stack, f"release {active[-1]} is still in progress", hint)
+        for line in _describe_restore(found, steps):
+            context.output.print_to_stderr(line)
+    plan = await admit_plan(
+        context.client, DeploymentPlan(stack=stack, steps=steps), StackFile(name=stack, services=()), None
+    )
+    await _report_side_effects(context, plan, search)
+    built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
+    release = replace(release, steps=to_release_steps(plan.steps))
+    replaced = select_replaced(await search_services(context, existing), release.steps)
+    await save_databases(context, stack, replaced, may_drop=deployment.options.drops_settings, is_dry_run=is_dry_run)
+    if not is_dry_run:
+        await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
+    elif found is not None:
+        await _warn_about_author(context, stack, found.number)
+    return plan
+
+
+async def _warn_about_author(context: Context, stack: str, number: int) -> None:
+    """Only the start of a release checks its author's permissions, so a dry run can't report the result."""
+    if author := (await context.client.releases.get(stack, number)).untrusted_author:
+        context.output.print_to_stderr(
+            f"warning: operator {author} may have written release {number}, so the cluster rejects this rollback if "
+            "it makes a change that they may not make"
+        )
+
+
+async def _report_side_effects(context: Context, plan: DeploymentPlan, search: TargetSearch) -> None:
+    for notice in await fetch_volume_notices(context.client, plan.steps):
+        context.output.print_to_stderr(notice)
+    for canceled in await search.list_canceled({step.name: step.spec for step in plan.steps if step.spec is not None}):
+        context.output.print_to_stderr(
+            f"warning: {plan.stack}: this rollback cancels release {canceled}, which is in progress"
+        )
+
+
+def _skip(deployment: Deployment, stack: str, reason: str, hint: str) -> DeploymentPlan:
+    """Start no release, because even one that changes nothing would supersede a release in progress."""
+    deployment.is_skipped, deployment.context.output.on_interrupt = True, ""
+    for line in _describe_no_change(stack, reason, hint):
+        deployment.context.output.print_to_stderr(line)
+    return DeploymentPlan(stack=stack, steps=())
+
+
+def _describe_no_change(stack: str, reason: str, hint: str) -> tuple[str, str]:
+    return f"warning: {stack}: nothing to undo: {reason}, so this rollback changes no service", f"  hint: {hint}"
+
+
+def _format_repeat_hint(stack: str) -> str:
+    return f"to restore an earlier version, run `swarmctl stack rollback {stack}` again"
+
+
+def _describe_restore(found: RollbackTarget, steps: Sequence[ServiceStep]) -> Iterator[str]:
+    stack, changed = found.plan.stack, [each for each in steps if each.verb is not records.PlanAction.LEAVE]
+    if found.failure and not changed:
+        yield from _describe_no_change(stack, found.failure, _format_repeat_hint(stack))
+        return
+    yield f"{stack}: rolling back to release {found.number} ({found.plan.source})"
+    if kept := sorted(found.one_time):
+        yield f"these services run only once, so they stay as they are: {', '.join(kept)}"
+    for name, image in ((each.name, each.spec.task.container.image) for each in changed if each.spec is not None):
+        if image and not is_immutable_reference(image):
+            yield (
+                f"warning: {name}: release {found.number} recorded no digest for {image}, so if that tag has been "
+                "rebuilt, the rollback cannot restore the earlier image; to keep each build, use `swarmctl image push`"
+            )
+
+
+async def _plan_restore(
+    deployment: Deployment, found: RollbackTarget, existing: Sequence[Service]
+) -> tuple[ServiceStep, ...]:
+    number, target, latest = found.number, found.plan, found.latest
+    context, note = deployment.context, deployment.context.output.print_to_stderr
+    current, payloads = {each.name: each.spec for each in existing}, await list_secrets_and_configs(context.client)
+    stored, newest = {each.id for each in payloads}, select_current_versions(payloads)
+    variables = await fetch_variables(context.client, target.stack)
+    lasting = {name: spec for name, spec in target.specs.items() if name not in found.one_time}
+    recorded = {name: spec for name, spec in lasting.items() if name not in found.untouched}
+    admin_only = await fetch_admin_only(context, recorded.values())
+    advice = _format_redeploy_hint(number, target)
+    untrusted = _find_untrusted(admin_only, recorded, current, payloads)
+    if (
+        untrusted
+        and await context.get_role() is UserRole.ADMIN
+        and (reason := await describe_operator_access(context, target.stack))
+    ):
+        error = FailedPrecondition(f"cannot roll back, because {untrusted} would become admin-only, and {reason}")
+        error.add_note(advice)
+        raise error
+    specs, networks = [], {each.id for each in await context.client.networks.list()}
+    data = RollbackGuard(deployment, existing, f"--to {number} {target.stack}")
+    attached = await restore_attachments(context, [*recorded.values()], StackState(target.stack, current, variables))
+    for name, spec in zip(recorded, attached, strict=True):
+        if any(each.target not in networks for each in spec.task.networks):
+            error = FailedPrecondition(f"cannot roll back, because a network that {name} used was removed")
+            error.add_note(advice)
+            raise error
+        retained = {("config", each.config_name) for each in spec.task.container.configs if each.config_id in stored}
+        ids = {key: each.id for key, each in newest.items() if key not in retained}
+        for config in (each for each in spec.task.container.configs if each.config_id not in stored):
+            note(
+                f"warning: {name} gets the current version of config {config.config_name}, because its own was removed"
+            )
+        labels = {key: value for key, value in spec.annotations.labels.items() if key not in {VERSIONS, PLATFORMS}}
+        restored = resolve_secret_and_config_ids(
+            replace(spec, annotations=replace(spec.annotations, labels=labels)), ids
+        )
+        restored = (
+            add_variables(without_app_variables(restored), variables, admin_only) if is_app_process(spec) else restored
+        )
+        restored = await data.keep(restored)
+        if name in current:
+            restored = _keep_current_settings(deployment, restored, current[name], latest.get(name))
+        specs.append(restored)
+    replaced = [each for each in existing if each.name not in found.one_time]
+    kept = [each for each in replaced if each.name in found.untouched and each.name in lasting]
+    unmet = await _find_incomplete(context, found.one_time, existing)
+    planned = plan_services(specs, [each for each in replaced if each not in kept], prune=True)
+    steps = (*map(_build_leave_step, kept), *(_make_startable(each, unmet, existing) for each in planned))
+    data.check(steps)
+    return await _order_restore(deployment, steps, latest)
+
+
+def _build_leave_step(service: Service) -> ServiceStep:
+    verb, spec = records.PlanAction.LEAVE, service.spec
+    return ServiceStep(verb=verb, name=service.name, service_id=service.id, old=spec, spec=spec)
+
+
+async def _find_incomplete(context: Context, names: Collection[str], existing: Sequence[Service]) -> set[str]:
+    """Return the one-time services that are missing, or whose newest task hasn't completed."""
+    ids = {each.id: each.name for each in existing if each.name in names}
+    tasks = await context.client.tasks.list(Filters(service_ids=tuple(ids))) if ids else ()
+    newest = {ids[each.service_id]: each.status.state for each in sorted(tasks, key=lambda x: x.meta.created_at)}
+    return {name for name in names if newest.get(name) is not TaskState.COMPLETE}
+
+
+def _make_startable(step: ServiceStep, unmet: Collection[str], existing: Sequence[Service]) -> ServiceStep:
+    """Return a step whose new tasks have their registry's login, and wait for no job that the rollback leaves."""
+    spec, old = step.spec, step.old
+    if spec is None or (old is not None and is_same_work(old, spec)):
+        return step
+    if old is None or not is_same_registry(old, spec):  # Releases don't retain logins.
+        known = (x for each in existing for x in (each.spec, each.previous_spec) if x is not None)
+        spec = with_login(spec, find_repository_login(spec.task.container.image, known))
+    return replace(step, spec=replace(spec, depends_on=tuple(x for x in spec.depends_on if x.service not in unmet)))
+
+
+async def _order_restore(
+    deployment: Deployment, steps: Sequence[ServiceStep], latest: Mapping[str, ServiceSpec]
+) -> tuple[ServiceStep, ...]:
+    """Return the steps in order, without the removals that the restored release doesn't need."""
+    context, note = deployment.context, deployment.context.output.print_to_stderr
+    # A process that the release lacks would keep running newer code.
+    unlisted = [
+        step for step in steps if step.old and not (step.spec or deployment.options.prune or is_app_process(step.old))
+    ]
+    for step in tuple(unlisted):
+        taker = next((each for each in steps if takes_over(each, step, steps)), None)
+        if step.name in latest and taker is not None:
+            needed = "port" if list_port_conflicts(step.old, taker.spec) else "data"
+            note(
+                f"warning: {step.name} is not in that release, and is removed, because that release needs its {needed}"
+            )
+            unlisted.remove(step)
+        else:
+            note(f"warning: {step.name} is not in that release, and keeps running; use --prune to remove it")
+    ordered = hand_over_first([step for step in steps if step not in unlisted])
+    for warning in await check_dropped_settings(context, ordered, is_allowed=deployment.options.drops_settings):
+        note(f"warning: {warning}")
+    return ordered
+
+
+def _format_redeploy_hint(number: int, target: records.ReleasePlan) -> str:
+    history = f"swarmctl stack history {target.stack} {number}"
+    if target.built or target.is_app:
+        return (
+            f"check out the source code of release {number}, and run `swarmctl deploy`; `{history}` names its version"
+        )
+    return (
+        f"save the stack file that `{history}` prints, set its images to the listed ones, and run "
+        f"`swarmctl stack deploy -c FILE {target.stack}`, which also creates the file's networks"
+    )
+
+
+def _find_untrusted(
+    admin_only: AdminOnly,
+    recorded: Mapping[str, ServiceSpec],
+    current: Mapping[str, ServiceSpec],
+    payloads: Sequence[Secret | Config],
+) -> str:
+    """Name an object that would become admin-only with state that the release didn't give it, if there is one."""
+    containers = [spec.task.container for spec in recorded.values()]
+    ids = {use.secret_id for each in containers for use in each.secrets} | {
+        use.config_id for each in containers for use in each.configs
+    }
+    changed = (key for key, each in select_current_versions(payloads).items() if each.id not in ids)
+    names = [f"{kind} {name}" for kind, name in changed if (kind, name.lower()) in admin_only.newly_trusted]
+    return min((*names, *admin_only.find_promoted(recorded.values(), current)), default="")
+
+
+def _keep_current_settings(
+    deployment: Deployment, spec: ServiceSpec, current: ServiceSpec, deployed: ServiceSpec | None
+) -> ServiceSpec:
+    """Return a restored spec with the size that a user chose, and with the ports whose access controls it lacks."""
+    name, note = spec.annotations.name, deployment.context.output.print_to_stderr
+    if is_app_process(spec) or deployed is None or not is_same_size(deployed, current):
+        spec = with_size_of(spec, current)
+    if not deployment.options.drops_settings and any(find_dropped_controls(current, spec)):
+        note(f"warning: {name} keeps its current ports and access controls; --drop-settings restores them too")
+        labels = {key: value for key, value in spec.annotations.labels.items() if not key.startswith(LABELS)}
+        labels |= {key: value for key, value in current.annotations.labels.items() if key.startswith(LABELS)}
+        spec = replace(spec, endpoint=current.endpoint, annotations=replace(spec.annotations, labels=labels))
+    if not is_app_process(spec) and may_have_converted_data(spec, current):
+        note(f"warning: {name} returns to an earlier image, but its data is not restored")
+    return spec
+
+
+def _plan_image_rollback(
+    context: Context, name: str, existing: Sequence[Service], history: Sequence[records.Release], version: str
+) -> tuple[ServiceStep, ...]:
+    """Plan the rollback of native processes to an image from before the cluster recorded releases."""
+    services = [
+        each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not is_unscheduled_job(each.spec)
+    ]
+    recorded = {image for each in history for image in each.images.values()}
+    missing = NotFound(f"{name} has no {f'release or version {version}' if version else 'previous version'}")
+    missing.add_note(
+        f"`swarmctl stack history {name}` lists its releases; `swarmctl service rollback` undoes the last update of one service"
+    )
+    if not services or (history and version.isdecimal() and len(version) < 4):
+        raise missing
+    wanted = {service.id: find_rollback_image(service.spec, version) for service in services}
+    if not recorded.isdisjoint(wanted.values()):  # The history has that version, and it can't be restored.
+        raise missing
+    for now, then in sorted({(each.spec.task.container.image, wanted[each.id]) for each in services}):
+        change = f"rolling back from {parse_image_version(now)} to {parse_image_version(then)}. Secrets and databases are unchanged"
+        context.output.print_to_stderr(
+            f"{name}: {f'{parse_image_version(now)} is already running' if now == then else change}"
+        )
+    steps = []
+    for each in services:
+        is_moved = each.spec.task.container.image != wanted[each.id]
+        spec = rolled_back_spec(each.spec, wanted[each.id]) if is_moved else each.spec
+        verb = records.PlanAction.UPDATE if is_moved else records.PlanAction.LEAVE
+        steps.append(ServiceStep(verb=verb, name=each.name, service_id=each.id, old=each.spec, spec=spec))
+    return tuple(steps)

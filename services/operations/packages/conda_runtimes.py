@@ -1,0 +1,165 @@
+"""Installs packages from conda-forge in the build cache, for the deploying host or for the nodes.
+
+A selection is resolved once, and its lock is stored next to the downloaded packages. Later deployments therefore need no
+network, and produce the same layers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+from ssl import SSLError
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import msgspec
+
+from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
+from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.packages.conda_archives import unpack_package
+from swarmbus.operations.packages.downloads import (
+    CHANNEL,
+    download_packages,
+    get_channel_url,
+    get_package_cache,
+    get_package_path,
+)
+from swarmbus.operations.packages.locks import LockedRuntime
+from swarmbus.operations.packages.solver import resolve_packages
+
+CONNECT_TIMEOUT_S: Final = 10.0
+_POLL_INTERVAL_S: Final = 0.2
+_LAYOUT: Final = 1
+"""Change this whenever a code change makes the same packages produce other files."""
+_Result = TypeVar("_Result")
+
+
+class CondaRecipe(NamedTuple):
+    """Describes how packages become a runtime."""
+
+    title: str
+    packages: tuple[str, ...]
+    """The names of the packages. The first one determines the runtime's version."""
+    files: str
+    """A regular expression for the paths to unpack."""
+    finish: Callable[[Path], None] = lambda _: None
+
+
+class CondaRuntime(NamedTuple):
+    prefix: Path
+    version: str
+
+
+def get_host_platform() -> str:
+    """Return the deploying host's platform. On Linux, that is its architecture, as for a node."""
+    if platform.system() == "Darwin":
+        return "osx-arm64" if platform.machine() == "arm64" else "osx-64"
+    return platform.machine()
+
+
+class CondaSelection(NamedTuple):
+    """The acceptable versions of a runtime for a platform."""
+
+    recipe: CondaRecipe
+    versions: Sequence[str]
+    """Ranges in conda's syntax, in order of preference."""
+    platform: str
+
+    def find(self, request: BuildRequest) -> CondaRuntime | None:
+        """Return the runtime if an earlier deployment installed it."""
+        lock = self._read_lock()
+        if lock is None or not (request.cache / "conda" / self._compute_key(lock)).exists():
+            return None
+        return self.install(request)
+
+    def install_as_fallback(self, request: BuildRequest, cause: str) -> CondaRuntime:
+        """Install the runtime because its usual download failed, and report that. Raises Unavailable with both causes."""
+        try:
+            runtime = self.install(request)
+        except Unavailable as error:
+            raise Unavailable(f"{cause}; {CHANNEL} also failed: {error}") from None
+        target = "" if self.platform == get_host_platform() else f" for {self.platform}"
+        name = f"{self.recipe.title} {runtime.version}{target}"
+        request.report(f"using {name} from {CHANNEL}, because the usual download failed: {cause}")
+        return runtime
+
+    def install(self, request: BuildRequest) -> CondaRuntime:
+        """Return the runtime, installing it if necessary. Raises Unavailable."""
+        stored = self._read_lock()
+
+        def fill(prefix: Path) -> None:
+            title = f"{self.recipe.title} {lock.version}"
+            _run_cancelable(request, download_packages(lock.packages, title, request.report))
+            for package in lock.packages:
+                unpack_package(get_package_path(package), prefix, self.recipe.files)
+            self.recipe.finish(prefix)
+
+        try:
+            lock = stored or self._resolve(request)
+            prefix = get_or_build_directory(request.cache / "conda", self._compute_key(lock), request.clock, fill)
+        except (FailedPrecondition, OSError) as error:
+            if request.canceled.is_set():
+                raise
+            if stored and not all(get_package_path(each).exists() for each in stored.packages):
+                with suppress(OSError):  # The channel may no longer have these files, so resolve again next time.
+                    self._lock_path.unlink()
+            raise Unavailable(str(error)) from None
+        if stored is None:
+            with suppress(OSError):  # The cache may be read-only.
+                self._lock_path.parent.mkdir(parents=True, exist_ok=True)
+                self._lock_path.write_bytes(msgspec.json.encode(lock))
+        return CondaRuntime(prefix, lock.version)
+
+    @property
+    def _lock_path(self) -> Path:
+        key = compute_cache_key(self.recipe.packages, self.versions, self.platform)
+        return get_package_cache() / "locks" / f"{self.recipe.packages[0]}-{key}.json"
+
+    def _read_lock(self) -> LockedRuntime | None:
+        try:
+            return msgspec.json.decode(self._lock_path.read_bytes(), type=LockedRuntime)
+        except (OSError, msgspec.DecodeError):
+            return None
+
+    def _compute_key(self, lock: LockedRuntime) -> str:
+        return compute_cache_key(_LAYOUT, self.recipe.files, [each.sha256 for each in lock.packages])
+
+    def _resolve(self, request: BuildRequest) -> LockedRuntime:
+        main, *others = self.recipe.packages
+        for version in self.versions:
+            _check_channel()
+            with suppress(NotFound):
+                specs = (f"{main} {version}", *others)
+                return _run_cancelable(request, resolve_packages(specs, self.platform)).to_runtime(main)
+        raise FailedPrecondition(f"no matching version of {self.recipe.title} is available for {self.platform}")
+
+
+def _check_channel() -> None:
+    """Raise FailedPrecondition if the channel doesn't respond, because the solver would retry for minutes."""
+    channel = get_channel_url()
+    if channel.startswith("file:"):
+        return
+    try:
+        urlopen(Request(f"{channel}/noarch/repodata.json.zst", method="HEAD"), timeout=CONNECT_TIMEOUT_S).close()  # noqa: S310
+    except HTTPError as error:
+        error.close()
+    except (OSError, HTTPException, ValueError) as error:
+        if not isinstance(reason := getattr(error, "reason", error), SSLError):  # The solver has other CA certificates.
+            raise FailedPrecondition(f"cannot connect to {channel}: {reason}") from None
+
+
+def _run_cancelable(request: BuildRequest, work: Coroutine[Any, Any, _Result]) -> _Result:
+    async def wait() -> _Result:
+        task = asyncio.create_task(work, name="packages")  # noqa: TID251 - asyncio.run cancels and awaits it
+        while not (await asyncio.wait([task], timeout=_POLL_INTERVAL_S))[0]:
+            if request.canceled.is_set():
+                raise FailedPrecondition("the deployment was interrupted")
+        return task.result()
+
+    return asyncio.run(wait())

@@ -1,0 +1,63 @@
+"""Runs uv, which finds and installs interpreters and packages on the deploying host."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Mapping
+from itertools import takewhile
+from pathlib import Path
+from threading import Event
+from typing import Final
+
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.cancelable_process import run_cancelable
+
+ERROR_CHARACTERS_MAX: Final = 2000
+TIMEOUT_S: Final = 3600.0
+_ENVIRONMENT: Final = {"UV_PYTHON_INSTALL_BIN": "0", "SOURCE_DATE_EPOCH": "315532800"}
+"""Environment variables for uv.
+
+The first keeps downloaded interpreters out of the user's PATH, because they are meant for nodes and may be for another
+architecture. The second fixes timestamps, which makes builds reproducible.
+"""
+
+
+class UvFailed(FailedPrecondition):
+    """A uv command failed."""
+
+    stderr = ""
+    """The complete standard error output of uv."""
+
+
+def find_uv() -> str:
+    """Return the path of uv, from PATH or from swarmctl's directory, or an empty string if uv isn't installed."""
+    sibling = Path(sys.executable).with_name("uv")
+    return shutil.which("uv") or (str(sibling) if sibling.exists() else "")
+
+
+def run_uv(
+    *args: str, env: Mapping[str, str] | None = None, cwd: Path | None = None, canceled: Event | None = None
+) -> str:
+    """Run uv and return its output. Raises UvFailed with uv's error message, or FailedPrecondition if uv is missing.
+
+    ``env`` replaces this process's environment. Setting ``canceled`` stops uv.
+    """
+    program = find_uv()
+    if not program:
+        missing = FailedPrecondition("cannot install Python requirements: uv not found")
+        missing.add_note("install uv, or reinstall swarmbus with its `deploy` extra")
+        raise missing
+    environment = {name: value for name, value in (env or os.environ).items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT
+    # In offline mode, drop the --refresh flags, because uv rejects the combination.
+    if environment.get("UV_OFFLINE", "0").lower() not in {"", "0", "false"}:
+        args = tuple(arg for arg in args if not arg.startswith("--refresh"))
+    subcommand = " ".join(takewhile(lambda arg: not arg.startswith("-"), args))
+    command = (os.path.abspath(program), *args)
+    done = run_cancelable(command, f"uv {subcommand}", canceled or Event(), TIMEOUT_S, env=environment, cwd=cwd)
+    if done.returncode:
+        failed = UvFailed(f"uv {subcommand}: {done.stderr.strip()[-ERROR_CHARACTERS_MAX:]}")
+        failed.stderr = done.stderr
+        raise failed
+    return done.stdout.strip()

@@ -1,0 +1,121 @@
+"""Tests that a Procfile converts to a valid stack file, and that its errors include line numbers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from swarmbus.features.applications.detection.procfile import (
+    collect_command_warnings,
+    extract_shell_line,
+    parse_procfile_command,
+    read_procfile,
+    render_stack_file,
+)
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
+
+TEXT = """# what runs
+release: python manage.py migrate
+web:   gunicorn "shop.app:app" --bind 0.0.0.0:$PORT
+worker: HOME=/tmp celery -A shop worker && echo 'ü'
+"""
+
+
+def services(text: str, **replicas: int) -> dict[str, ServiceSpec]:
+    """Write a Procfile in the current directory, and return its services."""
+    Path("Procfile").write_text(text)
+    file = parse_stack_files(
+        [("Procfile", render_stack_file("shop", read_procfile(text), replicas))],
+        "",
+        {"PORT": "wrong"},
+        reader=LOCAL_FILES,
+    )
+    return {spec.annotations.name: spec for spec in file.services}
+
+
+def test_each_procfile_line_becomes_service(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    found = services(TEXT, worker=3)
+    web, worker, release = (found[f"shop_{name}"] for name in ("web", "worker", "release"))
+    assert extract_shell_line(web.task.container.command) == 'gunicorn "shop.app:app" --bind 0.0.0.0:$PORT'
+    assert web.endpoint.ports[0].target_port == 80
+    assert (web.mode, worker.mode) == (Replicated(replicas=1), Replicated(replicas=3))
+    assert worker.endpoint.ports == ()
+    assert extract_shell_line(worker.task.container.command) == "HOME=/tmp celery -A shop worker && echo 'ü'"
+    assert isinstance(release.mode, ReplicatedJob)
+    assert collect_command_warnings(read_procfile(TEXT), tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("line", "output"),
+    [
+        ("exec echo $PORT", "8000"),
+        ("source settings && exec echo $GREETING", "hello"),
+        ("cd / && A='x;y' printenv A  # a; comment", "x;y"),
+        ("export A=1; [[ $A == 1 ]] && echo ${MISSING:-{a,b}} | tr -d '{}'", "a,b"),
+        ("echo $FIRST $SECOND", "1 12"),
+        ('echo $# "it\'s"', "0 it's"),
+    ],
+)
+def test_procfile_line_runs_in_bash_after_profile_scripts(tmp_path: Path, line: str, output: str) -> None:
+    (tmp_path / ".profile.d").mkdir()
+    files = {"settings": "GREETING=hello", ".profile.d/a.sh": "FIRST=1", ".profile": "SECOND=${FIRST}2"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    environment = {"PATH": os.defpath, "PORT": "8000"}
+    command = parse_procfile_command(line, tmp_path)
+    assert subprocess.check_output(command, cwd=tmp_path, env=environment, text=True) == f"{output}\n"
+    assert extract_shell_line(command) == line
+
+
+def test_procfile_line_runs_in_sh_when_bash_is_missing(tmp_path: Path) -> None:
+    (tmp_path / "sh").symlink_to("/bin/sh")
+    assert subprocess.check_output(parse_procfile_command("echo ok"), env={"PATH": str(tmp_path)}) == b"ok\n"
+
+
+def test_capitalized_web_process_causes_warning(tmp_path: Path) -> None:
+    assert collect_command_warnings({"Web": "true", "Worker": "true"}, tmp_path) == [
+        "Web: only a process named web, in lowercase, gets a port"
+    ]
+
+
+def test_local_executable_without_path_causes_warning(tmp_path: Path) -> None:
+    for name in ("site", "true"):
+        (tmp_path / name).touch()
+    text = "web: LEVEL=3 site --all\nother: ./site\nthird: true\n"
+    assert collect_command_warnings(read_procfile(text), tmp_path) == [
+        "web: site is in this directory but not on PATH; use ./site"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("", "defines no processes"),
+        ("web python app.py", "Procfile:1: must have the form NAME: COMMAND"),
+        ("\nweb: a\nweb: b", "Procfile:3: is a duplicate"),
+        ("web:", "Procfile:1: must have the form NAME: COMMAND"),
+    ],
+)
+def test_procfile_errors_include_line_number(text: str, expected: str) -> None:
+    with pytest.raises(InvalidArgument, match=expected):
+        read_procfile(text)
+
+
+def test_service_without_command_runs_its_procfile_line(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/Procfile").write_text(TEXT)
+    stack = "services: {{{}: {{x-driver: process, build: ./app}}}}"
+    (web,) = parse_stack_files(
+        [("stack.yaml", stack.format("web"))], "shop", {"PORT": "wrong"}, reader=LOCAL_FILES
+    ).services
+    assert web.task.container.command == services(TEXT)["shop_web"].task.container.command
+    with pytest.raises(InvalidArgument, match="has no command"):
+        parse_stack_files([("stack.yaml", stack.format("mail"))], "shop", {}, reader=LOCAL_FILES)
