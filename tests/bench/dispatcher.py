@@ -27,7 +27,7 @@ from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.session import Assignments, StatusUpdate, UpdateTaskStatus
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, SessionId, TaskId

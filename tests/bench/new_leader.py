@@ -17,7 +17,7 @@ from swarmbus.dispatcher.core.control_loops import create_control_loops
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.term import run_in_time_slices
 from swarmbus.kit.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Service, Task, TaskStatus

@@ -43,7 +43,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
 )
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.term import run_in_time_slices
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId

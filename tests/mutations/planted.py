@@ -608,7 +608,7 @@ PLANTED = (
     # -- local volumes
     Planted(
         description="a task that waits for its restart starts on a copy that is no longer pinned",
-        file="services/dispatcher/core/allocator/repinned_tasks.py",
+        file="services/dispatcher/core/local_volumes/repinned_tasks.py",
         before="task.status.state < TaskState.RUNNING:",
         after="task.status.state < TaskState.ASSIGNED:",
         units=("tests/sim/test_volume_pin.py",),
@@ -630,7 +630,7 @@ PLANTED = (
     ),
     # -- rotations and releases
     _releases(
-        "specs.py",
+        "versions/specs.py",
         "a canary that was rolled back stays a rollback target",
         "    keep_previous = keep_previous and get_canary_status(service) is None\n",
         "",
@@ -648,7 +648,7 @@ PLANTED = (
         "None",
     ),
     _releases(
-        "secret_rotation.py",
+        "versions/secret_rotation.py",
         "a rotation replaces an update in progress",
         "return is_rollback or is_update_held(service) or can_abort_update(service)",
         "return False",

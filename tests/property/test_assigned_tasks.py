@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from swarmbus.agent.core.status_reports import StatusReportQueue
 from swarmbus.agent.core.worker import AssignmentTracker, RemoveAssignedTask, ResyncAssignments
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
-from swarmbus.dispatcher.core.tasks import is_staged
+from swarmbus.dispatcher.core.tasks.lifecycle import is_staged
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, SecretId, TaskId

@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import TaskState

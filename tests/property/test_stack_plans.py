@@ -19,7 +19,7 @@ from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.client import Client
-from swarmbus.dispatcher.core.tasks import is_job
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job
 from swarmbus.features.releases.cli import stack as verbs
 from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from swarmbus.kit.errors import SwarmError

@@ -207,7 +207,7 @@ def test_stored_conflict_is_issue_and_second_server_waits(monkeypatch: pytest.Mo
     async def scenario(user: User) -> None:
         await user.run(create("db"))
         with monkeypatch.context() as earlier_release:
-            earlier_release.setattr("swarmbus.dispatcher.core.control.volume_writers.may_add_writer", lambda _: False)
+            earlier_release.setattr("swarmbus.dispatcher.core.local_volumes.writers.may_add_writer", lambda _: False)
             await user.run(create("postgres", more="--timeout 20s"), fails=True)
         assert "service db and postgres both run PostgreSQL on volume data" in await user.run("why")
         await user.run("service rm db")

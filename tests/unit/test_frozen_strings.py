@@ -34,9 +34,9 @@ FROZEN = {
     "^exec: runs $": ["kit/messages/redaction.py"],
     "^ in stacks$": ["kit/model/security/users.py"],
     "^(withheld)$": ["kit/model/security/secret_fingerprints.py"],
-    "volume-keep=": ["dispatcher/core/control/volume_warnings.py", "client/volumes.py"],
+    "volume-keep=": ["dispatcher/core/local_volumes/warnings.py", "client/volumes.py"],
     "^rejected: no room$": ["kit/model/objects.py"],
-    "^pending task scheduling$": ["dispatcher/core/tasks.py"],
+    "^pending task scheduling$": ["dispatcher/core/tasks/lifecycle.py"],
     "no room for {} MB more": ["addons/images/store.py"],
     "no room for [0-9]+ MB more": ["agent/drivers/docker/task.py"],
     " on 1 node$": [

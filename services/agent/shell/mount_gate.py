@@ -1,7 +1,7 @@
 """Rejects a task if one of its mounts isn't what the leader expects on this node.
 
 - A volume that an operator chose must not be a host volume (``dispatcher/core/permissions/operator_volumes.py``).
-- A bind mount whose data was last on another node must already exist (``dispatcher/core/bind_directories.py``). An
+- A bind mount whose data was last on another node must already exist (``dispatcher/core/local_volumes/bind_directories.py``). An
   unchanged directory that this node created for a task doesn't count. ``worker/created-directories.json`` lists those.
 
 Both rules are checked before a task is prepared, because an engine can already write to a mount then, and again before

@@ -81,7 +81,7 @@ class SecretOrConfigCommands:
         payload = await self._objects.show(context, flags)
         if payload is None:
             return
-        from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids  # noqa: PLC0415 - only needed for inspect
+        from swarmbus.dispatcher.core.versions.specs import iter_secret_and_config_ids  # noqa: PLC0415 - only needed for inspect
 
         all_versions = [each for each in await self._get_client_api(context).list() if each.name == payload.name]
         versions: dict[str, int] = {each.id: each.number for each in all_versions}

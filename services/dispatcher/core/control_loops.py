@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
 from swarmbus.dispatcher.core.allocator.networks import IngressNetworkLoop
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.bind_directories import BindDirectoryLoop
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.leases.loop import LeaseLoop
+from swarmbus.dispatcher.core.local_volumes.bind_directories import BindDirectoryLoop
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.orchestrator.constraint_enforcer import ConstraintEnforcer
 from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
 from swarmbus.dispatcher.core.orchestrator.jobs import CronScheduleLoop, JobLoop
@@ -24,7 +25,6 @@ from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.orchestrator.restart import TaskRestartLoop
 from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
-from swarmbus.dispatcher.core.orchestrator.started_versions import StartedVersionLoop
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
 from swarmbus.dispatcher.core.orchestrator.version_gc import SecretConfigVersionCollector, SpecVersionCollector
 from swarmbus.dispatcher.core.permissions.operator_volumes import OperatorVolumeLoop
@@ -32,9 +32,9 @@ from swarmbus.dispatcher.core.permissions.reserved_hostnames import ReservedHost
 from swarmbus.dispatcher.core.permissions.sign_ins import SignInCleanupLoop
 from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
-from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.tasks import NewId
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId
+from swarmbus.dispatcher.core.tasks.started_versions import StartedVersionLoop
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import NodeId

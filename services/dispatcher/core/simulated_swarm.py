@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control_loops import apply_volume_report, create_control_loops
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.loop_runner import load_control_loop_runner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
-from swarmbus.dispatcher.core.tasks import NewId
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.kit.messages.session import ReportVolumes, StatusUpdate
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, SessionId, TaskId

@@ -10,18 +10,18 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from swarmbus.dispatcher.core.bind_directories import DIRECTORIES
+from swarmbus.dispatcher.core.base.pacing import LARGE_CLUSTER_NODES, MESSAGES_PER_S
 from swarmbus.dispatcher.core.control.registry_logins import list_login_tasks
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
+from swarmbus.dispatcher.core.local_volumes.affinity import is_pinning_setting_changed
+from swarmbus.dispatcher.core.local_volumes.bind_directories import DIRECTORIES
 from swarmbus.dispatcher.core.metrics.metric_commands import choose_metric_commands
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.routing.addresses import address_of_node
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES, MESSAGES_PER_S
 from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
-from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
 from swarmbus.kit.bus.api import Context

@@ -10,16 +10,16 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base import object_lookup
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control import backup as backups
 from swarmbus.dispatcher.core.control import cluster as clusters
 from swarmbus.dispatcher.core.control import (
     deployments,
     extensions,
     filters,
-    local_volumes,
     networks,
     nodes,
-    object_lookup,
     quotas,
     registry_logins,
     secrets_configs,
@@ -27,20 +27,19 @@ from swarmbus.dispatcher.core.control import (
     stack_images,
 )
 from swarmbus.dispatcher.core.control import volumes as volume_rules
-from swarmbus.dispatcher.core.control.local_volumes import list_with_backups
 from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.rebalance import rebalance
-from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
-from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.health.listing import list_issues
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
 from swarmbus.dispatcher.core.health.why import find_service_task_or_node, find_stack, start_reply, why, why_stack
 from swarmbus.dispatcher.core.leases.stored import describe_lease
+from swarmbus.dispatcher.core.local_volumes import requests as local_volumes
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
+from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.permissions.logins import check_login_change
 from swarmbus.dispatcher.core.permissions.users import find_user
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
-from swarmbus.dispatcher.core.volume_protection import get_volume_protection
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
 from swarmbus.dispatcher.shell.sign_ins import SignInApi
 from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerApi
@@ -286,7 +285,7 @@ class ControlApi:
             return volume_rules.remove_volume(state, request.volume_id, force=request.force)
 
         def handle_list_local_volumes(request: control.ListRequest) -> volumes.LocalVolumeList:
-            return volumes.LocalVolumeList(volumes=list_with_backups(state, request.filters))
+            return volumes.LocalVolumeList(volumes=local_volumes.list_with_backups(state, request.filters))
 
         def handle_volume_notices(request: volumes.VolumeNoticesRequest) -> volumes.VolumeNotices:
             return volumes.VolumeNotices(notices=collect_volume_warnings(state, request.specs, request.removed))

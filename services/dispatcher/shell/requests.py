@@ -21,12 +21,12 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
-from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.stack_labels import check_stack_label
-from swarmbus.dispatcher.core.control.volume_writers import check_one_writer, may_add_writer
 from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer, may_add_writer
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView

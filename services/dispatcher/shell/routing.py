@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 
+from swarmbus.dispatcher.core.base.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.routing.connection_draining import (
     ConnectionDraining,
@@ -18,8 +19,7 @@ from swarmbus.dispatcher.core.routing.connection_draining import (
 )
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.routing.route_policies import may_change_access
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
-from swarmbus.dispatcher.core.tasks import is_endpoint_allocated
+from swarmbus.dispatcher.core.tasks.lifecycle import is_endpoint_allocated
 from swarmbus.dispatcher.shell.table_streams import OverlayStreams, RouteStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError

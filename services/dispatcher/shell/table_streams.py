@@ -10,6 +10,11 @@ from typing import Generic, TypeVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.pacing import (
+    LARGE_CLUSTER_NODES,
+    get_table_interval_s,
+    get_table_turn_s,
+)
 from swarmbus.dispatcher.core.routing.backend_subsets import BackendSubsets, BusyGateways, GatewayGroups
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.routing.routes import (
@@ -17,11 +22,6 @@ from swarmbus.dispatcher.core.routing.routes import (
     RouteTableBuilder,
     filter_table_for_node,
     split_large_routes,
-)
-from swarmbus.dispatcher.core.sessions.pacing import (
-    LARGE_CLUSTER_NODES,
-    get_table_interval_s,
-    get_table_turn_s,
 )
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
 from swarmbus.kit.messages.overlay import OverlayTable, WatchOverlays

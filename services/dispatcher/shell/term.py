@@ -17,11 +17,12 @@ from functools import partial
 from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control_loops import apply_volume_report, create_control_loops
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
+from swarmbus.dispatcher.core.local_volumes.pin_reports import list_changed_pins, list_pins_for_node
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
@@ -35,7 +36,6 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop, adds_backend
-from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
 from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
 from swarmbus.dispatcher.shell.history_streams import HistoryStreams

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
+from swarmbus.dispatcher.core.base.rules_part import FeatureLoop, RulesPart
 from swarmbus.dispatcher.core.permissions.reserved_labels import (
     ADMINS_ONLY,
     ON_SERVICES,
@@ -12,7 +13,6 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import (
     LabeledObjectType,
     LabelPermissions,
 )
-from swarmbus.dispatcher.core.rules_part import FeatureLoop, RulesPart
 from swarmbus.features.databases.core.detached import suggest_detached_database
 from swarmbus.features.databases.core.first_start import FirstStartLoop, restore_without_origin
 from swarmbus.features.databases.core.issues import find_database_issues, find_outage_issues, find_volume_owner

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES
-from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.features.releases.core.attachments import ATTACHMENTS_LABEL
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory

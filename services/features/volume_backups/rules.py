@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from swarmbus.dispatcher.core.base.rules_part import FeatureLoop, RulesPart
 from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.dispatcher.core.health.health_part import SystemTaskRules
+from swarmbus.dispatcher.core.local_volumes.protection import Recovery, VolumeProtection
 from swarmbus.dispatcher.core.orchestrator.jobs import JobLoop
 from swarmbus.dispatcher.core.orchestrator.rejoined_nodes import RejoinLoop
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY
-from swarmbus.dispatcher.core.rules_part import FeatureLoop, RulesPart
-from swarmbus.dispatcher.core.system_task_rules import SystemTaskRules
-from swarmbus.dispatcher.core.volume_protection import Recovery, VolumeProtection
 from swarmbus.features.volume_backups.core import issues, status, stores
 from swarmbus.features.volume_backups.core.backup_loop import VolumeBackupLoop, clear_backup_history
 from swarmbus.features.volume_backups.core.restore_loop import VolumeRestoreLoop

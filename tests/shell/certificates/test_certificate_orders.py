@@ -25,7 +25,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
     rotate_secret_or_config,
     update_secret_or_config,
 )
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.gateway.shell.acme_tls_alpn import create_challenge_certificate
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.secrets_configs import Rotation

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.control.services import create_service, update_service
+from swarmbus.dispatcher.core.local_volumes.affinity import iter_pinned_volume_slots
+from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
-from swarmbus.dispatcher.core.volume_affinity import iter_pinned_volume_slots
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.declarations import DeclaredDatabase, apply_declaration, describe_changes
 from swarmbus.features.databases.core.unfinished import describe_unfinished

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.messages import control, diagnosis, extensions, issues, secrets_configs, session
 from swarmbus.kit.messages.extensions import CreateExtensionRequest, CreateResourceRequest

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from swarmbus.dispatcher.core.sessions.pacing import LARGE_CLUSTER_NODES
+from swarmbus.dispatcher.core.base.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.shell.stream_signals import TurnQueue
 from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.kit.messages import routes

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from swarmbus.agent.core.session import BACK_OFF_MAX_S
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import (

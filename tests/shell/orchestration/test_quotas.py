@@ -19,7 +19,7 @@ from swarmbus.dispatcher.core.control.quotas import (
     set_quota,
 )
 from swarmbus.dispatcher.core.control.services import remove_task, update_service
-from swarmbus.dispatcher.core.tasks import is_staged
+from swarmbus.dispatcher.core.tasks.lifecycle import is_staged
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import Internal
 from swarmbus.kit.messages import control, store

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.releases.core.rollout.failures import TaskFailure
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure

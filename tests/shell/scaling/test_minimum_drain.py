@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.routing.connection_draining import ACK_TIMEOUT_S, LEADER_DISCOVERY_S, MINIMUM_DRAIN_S
-from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, IDLE_REASON, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, IDLE_REASON, with_desired_state
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.messages.routes import AckRoutes, WatchRoutes

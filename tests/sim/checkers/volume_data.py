@@ -19,7 +19,7 @@ import msgspec
 
 from swarmbus.agent.core.volume_inventory import LocalVolumeRecord
 from swarmbus.agent.drivers.api import TaskBundle
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import LocalVolume, Node, Service
 from swarmbus.kit.model.states import Availability, NodeState, TaskState

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.parsing import port as parse_port
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.images import ImageLookupBroker
 from swarmbus.dispatcher.shell.requests import RequestProcessor

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config, update_secret_or_config
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, Problem

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from swarmbus.dispatcher.core.control.filters import list_volumes
-from swarmbus.dispatcher.core.control.local_volumes import list_with_backups, pin_volume, volume_to_remove
-from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.control.volumes import create_volume, find_volume, remove_volume, update_volume
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups, pin_volume, volume_to_remove
+from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.features.volume_backups.core.status import find_backup_problems
 from swarmbus.features.volume_moves.core.plans import plan_volume_move

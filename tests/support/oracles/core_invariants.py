@@ -27,7 +27,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.free_resources import (
 from swarmbus.dispatcher.core.scheduler.node_index.inverted_index import NodeAttributeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.task_counts import ServiceTaskCounts
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import ClusterVolumeIndex
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import NodeId, VolumeId
 
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.networks import create_network, remove_network
-from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.simulated_swarm import SimulatedSwarm
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest

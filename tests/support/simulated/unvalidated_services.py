@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec

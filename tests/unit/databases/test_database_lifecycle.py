@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from swarmbus.client.parsing import port as parse_port
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
-from swarmbus.dispatcher.core.control.local_volumes import list_with_backups
 from swarmbus.dispatcher.core.control.services import create_service, update_service
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups
 from swarmbus.dispatcher.core.permissions.reserved_labels import (
     LabeledObjectType,
     get_label_denial_reason,

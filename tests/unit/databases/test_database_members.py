@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import TableCell, TextStyle
-from swarmbus.dispatcher.core.control.local_volumes import volume_to_remove
 from swarmbus.dispatcher.core.control.nodes import remove_node
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.listing import list_issues
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.why import why
 from swarmbus.dispatcher.core.leases.stored import LEASES, StoredLease
+from swarmbus.dispatcher.core.local_volumes.requests import volume_to_remove
 from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
 from swarmbus.features.databases.cli import output
 from swarmbus.features.databases.core import definitions, specs

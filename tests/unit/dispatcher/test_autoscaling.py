@@ -11,7 +11,7 @@ from swarmbus.dispatcher.core.autoscaling.targets import resolve_target_value
 from swarmbus.dispatcher.core.control.quotas import set_quota
 from swarmbus.dispatcher.core.control.secrets_configs import rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import update_service
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.messages.control import build_spec_update
 from swarmbus.kit.messages.routes import TrafficReport, WakeServices
 from swarmbus.kit.messages.service_load import MetricValue, ResponseCounts, ServiceTraffic, ServiceUsage

@@ -10,6 +10,10 @@ from zlib import crc32
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.pacing import (
+    get_reconnection_delay_s,
+    get_table_interval_s,
+)
 from swarmbus.dispatcher.core.routing.backend_subsets import (
     BACKENDS_PER_ROUTE,
     BUSY_GATEWAYS_MAX,
@@ -20,10 +24,6 @@ from swarmbus.dispatcher.core.routing.backend_subsets import (
     BackendSubsets,
     BusyGateways,
     GatewayGroups,
-)
-from swarmbus.dispatcher.core.sessions.pacing import (
-    get_reconnection_delay_s,
-    get_table_interval_s,
 )
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions
 from swarmbus.kit.bus.channel import PAUSE_MAX_S

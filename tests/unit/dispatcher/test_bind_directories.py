@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
-from swarmbus.dispatcher.core import bind_directories
 from swarmbus.dispatcher.core.control import nodes
+from swarmbus.dispatcher.core.local_volumes import bind_directories
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import RemoveNodeRequest

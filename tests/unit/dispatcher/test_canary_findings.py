@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.dispatcher.core.canary.baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.services import find_service_issues
+from swarmbus.dispatcher.core.metrics.canary_baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.series import STEP_S, build_totals
 from swarmbus.kit.messages.diagnosis import WhyReply

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.dispatcher.core.specs import roll_back_service
+from swarmbus.dispatcher.core.versions.specs import roll_back_service
 from swarmbus.gateway.core.discovery import render_prometheus_targets
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.kit.messages.routes import Route, RouteTable

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from swarmbus.ca.core.rotation import find_nodes_pending_rotation
 from swarmbus.cli.backup.file import decrypt_backup
 from swarmbus.client.backups import Backups
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
-from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
 from swarmbus.dispatcher.core.control.nodes import update_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
-from swarmbus.dispatcher.core.sessions.volume_pins import list_pins_for_node
-from swarmbus.dispatcher.core.volume_affinity import UNKNOWN_NODE
+from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE
+from swarmbus.dispatcher.core.local_volumes.pin_reports import list_pins_for_node
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.requests import abandon_volume
 from swarmbus.features.volume_backups.core.status import find_backup_problems, latest_backup_time
 from swarmbus.features.volume_backups.records import SAVE, STORE
 from swarmbus.kit.errors import FailedPrecondition, Unimplemented

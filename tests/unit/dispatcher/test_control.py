@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.allocator.ports import compute_first_dynamic_port
+from swarmbus.dispatcher.core.base.object_lookup import find_node, find_service, find_task
+from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.cluster import update_cluster
 from swarmbus.dispatcher.core.control.filters import PREFIXES_MAX, list_nodes, list_services, with_indexed_filters
 from swarmbus.dispatcher.core.control.nodes import remove_node, update_node, with_manager_status
-from swarmbus.dispatcher.core.control.object_lookup import find_node, find_service, find_task
-from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.services import compute_service_status, create_service, remove_task
 from swarmbus.dispatcher.core.control.task_list import list_tasks
 from swarmbus.kit.errors import (

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
-from swarmbus.dispatcher.core.orchestrator import started_versions
-from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
+from swarmbus.dispatcher.core.tasks import started_versions
+from swarmbus.dispatcher.core.tasks.dependencies import find_dependency_cycle
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import (

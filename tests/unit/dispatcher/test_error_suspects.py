@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
-from swarmbus.dispatcher.core.tasks import is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_running
 from swarmbus.features.releases.records import RELEASE_KIND_SPEC, Release, ReleaseRecord, ReleaseState, encode_release
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.diagnosis import WhyReply

@@ -7,6 +7,7 @@ import itertools
 import msgspec
 import pytest
 
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.extensions import (
     create_extension,
@@ -18,7 +19,6 @@ from swarmbus.dispatcher.core.control.extensions import (
     update_resource,
 )
 from swarmbus.dispatcher.core.control.filters import list_extensions, list_resources
-from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.kit.errors import AlreadyExists, Conflict, InvalidArgument, NotFound
 from swarmbus.kit.messages.backup import StoredObject
 from swarmbus.kit.messages.control import Filters

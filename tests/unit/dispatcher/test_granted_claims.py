@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
+from swarmbus.dispatcher.core.versions.secret_rotation import rotation_rollback_writes
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import control, networks, secrets_configs
 from swarmbus.kit.model import specs

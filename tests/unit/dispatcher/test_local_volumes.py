@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.local_volumes import (
+from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node
+from swarmbus.dispatcher.core.local_volumes.requests import (
     abandon_volume,
     is_removable,
     list_local_volumes,
     pin_volume,
     volume_to_remove,
 )
-from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters, RemoveNodeRequest
 from swarmbus.kit.messages.volumes import KeepVolumeReply, KeepVolumeRequest, RemoveLocalVolumeRequest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from swarmbus.dispatcher.core.base.object_lookup import find_node
 from swarmbus.dispatcher.core.control.filters import list_nodes
-from swarmbus.dispatcher.core.control.object_lookup import find_node
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import REMOVED_MAX
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.node_status import NodeStatusLoop, NodeUpdate

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec

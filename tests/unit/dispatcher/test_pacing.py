@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s
+from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 from tests.support.simulated.convergence import a_node

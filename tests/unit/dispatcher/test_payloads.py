@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.secrets_configs import (
     create_secret_or_config,
     list_secrets_or_configs,
@@ -19,8 +19,8 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 )
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.control.volumes import create_volume
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import CreateServiceRequest, Filters
 from swarmbus.kit.model.ids import SecretId, ServiceId

@@ -8,6 +8,7 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.deployments import check_deployment
 from swarmbus.dispatcher.core.control.quotas import (
     check_deployment_quotas,
@@ -15,12 +16,11 @@ from swarmbus.dispatcher.core.control.quotas import (
     is_subject_to_quota,
     set_quota,
 )
-from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest, build_spec_update
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest

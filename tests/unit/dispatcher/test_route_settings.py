@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.dispatcher.core.specs import list_unstored_templates, needs_new_version
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, needs_new_version
 from swarmbus.gateway.plane.worker import _build_backend_target
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.messages.routes import Route

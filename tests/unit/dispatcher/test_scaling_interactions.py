@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import SecretId, VolumeId
 from swarmbus.kit.model.objects import Volume

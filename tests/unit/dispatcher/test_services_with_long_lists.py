@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.volume_warnings import TOO_LARGE, collect_volume_warnings
+from swarmbus.dispatcher.core.local_volumes.warnings import TOO_LARGE, collect_volume_warnings
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.specs import (

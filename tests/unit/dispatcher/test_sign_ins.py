@@ -7,8 +7,8 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up
-from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.permissions import sign_ins as rules
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import (
     ReservedHostnamesLoop,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.local_volumes import volume_to_remove
+from swarmbus.dispatcher.core.local_volumes.requests import volume_to_remove
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.service_load import ServiceTraffic

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.secrets_configs import rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.gateway.plane.messages import RouteTableUpdate, decode, encode
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.errors import InvalidArgument

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.autoscaling.volume_hooks import WAKE_WAIT_S
+from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import WAKE_WAIT_S
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from tests.support.simulated.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec

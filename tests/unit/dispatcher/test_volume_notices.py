@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
+from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import Global, Placement, Replicated, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import UpdateOrder

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
-from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
+from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId

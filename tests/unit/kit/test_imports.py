@@ -49,7 +49,7 @@ def test_feature_parts_of_idle_node_do_not_import_docker_the_stack_file_parser_o
     """The import contracts can't check this for libraries, because they also count imports inside functions."""
     script = """
 import sys
-from swarmbus.dispatcher.core.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.shell.controller_part import ControllerPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.methods_part import MethodsPart

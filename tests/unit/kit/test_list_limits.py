@@ -20,7 +20,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 )
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.control.volumes import create_volume
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.messages.networks import CreateNetworkRequest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec

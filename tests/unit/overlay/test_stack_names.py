@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinNetworks
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import TableCell
 from swarmbus.cli.subcommands.local_volumes import build_rows_by_volume_name
-from swarmbus.dispatcher.core.control.local_volumes import list_with_backups
 from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node
+from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.features.volume_backups.core.status import find_backup_problems
 from swarmbus.features.volume_backups.records import (

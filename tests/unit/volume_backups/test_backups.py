@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.agent.core.status_reports import StatusReportQueue
-from swarmbus.dispatcher.core.control.local_volumes import list_with_backups
+from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups
 from swarmbus.features.volume_backups.core.status import find_backup_problems
 from swarmbus.features.volume_backups.records import REPORTED_BACKUPS_MAX, RESTORE_TEST_LABEL
 from swarmbus.kit.messages.control import Filters

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.control.local_volumes import abandon_volume, volume_to_remove
 from swarmbus.dispatcher.core.control.nodes import remove_stopped_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.pin_reports import list_changed_pins, list_pins_for_node
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.requests import abandon_volume, volume_to_remove
 from swarmbus.dispatcher.core.sessions.assignments import _build_assigned_task
-from swarmbus.dispatcher.core.sessions.volume_pins import list_changed_pins, list_pins_for_node
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE
 from swarmbus.features.volume_backups.workflows.jobs import BackupRepository, build_restore_job_spec

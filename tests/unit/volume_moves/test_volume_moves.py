@@ -7,8 +7,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.requests import abandon_volume
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion

@@ -19,11 +19,11 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.address_leases import IpAddressLeases
-from swarmbus.dispatcher.core.allocator.handovers import DataHandovers
 from swarmbus.dispatcher.core.allocator.ports import AllocatedPorts, PortAllocator
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.autoscaling.volume_hooks import scale_for_hooks
-from swarmbus.dispatcher.core.orchestrator.dependencies import describe_unmet_dependencies
+from swarmbus.dispatcher.core.local_volumes.affinity import is_pinning_setting_changed
+from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import scale_for_hooks
+from swarmbus.dispatcher.core.local_volumes.handovers import DataHandovers
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -33,8 +33,13 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import PENDING, get_virtual_ip_networks, is_endpoint_allocated, with_task_state
-from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
+from swarmbus.dispatcher.core.tasks.dependencies import describe_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    PENDING,
+    get_virtual_ip_networks,
+    is_endpoint_allocated,
+    with_task_state,
+)
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
     Cluster,

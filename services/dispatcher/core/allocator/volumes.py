@@ -16,7 +16,6 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -25,7 +24,8 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import NewId, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active
+from swarmbus.dispatcher.core.tasks.replacement import plan_task_eviction
 from swarmbus.kit.model.ids import NodeId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Node, Task, Volume
 from swarmbus.kit.model.states import TaskState

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.core.autoscaling.law import HEADROOM, STEP_MIN
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.tasks import is_in_future, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future, is_task_active
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState

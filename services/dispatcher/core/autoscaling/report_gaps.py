@@ -12,9 +12,9 @@ from math import inf
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.autoscaling.measurements import QUIET_INTERVAL_S, LoadTracker, compute_report_timeout_s
+from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, is_node_up
-from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, TaskState

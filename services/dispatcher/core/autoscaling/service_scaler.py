@@ -17,9 +17,9 @@ from swarmbus.dispatcher.core.autoscaling.measurements import QUIET_INTERVAL_S, 
 from swarmbus.dispatcher.core.autoscaling.metric_readings import MetricReading, MetricReadings
 from swarmbus.dispatcher.core.autoscaling.readiness import count_slots
 from swarmbus.dispatcher.core.autoscaling.report_gaps import ReportGap, ReportGapFinder
-from swarmbus.dispatcher.core.autoscaling.transitions import WOKEN_BY_UPDATE
-from swarmbus.dispatcher.core.autoscaling.volume_hooks import count_replicas_for_hooks
+from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import count_replicas_for_hooks
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.versions.replica_counts import WOKEN_BY_UPDATE
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget

@@ -14,7 +14,6 @@ from math import floor
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary import transitions
 from swarmbus.dispatcher.core.canary.analysis import RESPONSES_MIN, CanaryAnalysis, Check
 from swarmbus.dispatcher.core.canary.observation import CanaryObservation
 from swarmbus.dispatcher.core.canary.slots import CanarySlotPlanner
@@ -27,9 +26,10 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     NewId,
 )
+from swarmbus.dispatcher.core.versions import canary_transitions as transitions
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Object, Service, Task

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from msgspec import Struct, field
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_replacement
 from swarmbus.dispatcher.core.orchestrator.update_progress import TaskSpecMatcher
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
@@ -18,7 +17,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     can_node_keep_tasks,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
     NewId,
     exited_on_its_own,
@@ -27,6 +26,7 @@ from swarmbus.dispatcher.core.tasks import (
     new_task,
     with_desired_state,
 )
+from swarmbus.dispatcher.core.tasks.replacement import plan_task_replacement
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState

@@ -27,20 +27,11 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_cluster
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.object_lookup import find_cluster
+from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
-from swarmbus.dispatcher.core.rules_part import RulesPart
-from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
-from swarmbus.dispatcher.core.tasks import (
-    exited_on_its_own,
-    get_job_iteration,
-    is_global,
-    is_task_active,
-    may_have_started,
-    was_stopped_by_node,
-)
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     UNKNOWN_NODE,
     build_former_node,
     build_unknown_node,
@@ -50,6 +41,15 @@ from swarmbus.dispatcher.core.volume_affinity import (
     get_volume_pin_setting,
     is_volume_unpinned,
 )
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    exited_on_its_own,
+    get_job_iteration,
+    is_global,
+    is_task_active,
+    may_have_started,
+    was_stopped_by_node,
+)
+from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
 from swarmbus.kit.errors import InvalidArgument, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_cluster
-from swarmbus.dispatcher.core.control.results import RequestResult, check_version
+from swarmbus.dispatcher.core.base.object_lookup import find_cluster
+from swarmbus.dispatcher.core.base.results import RequestResult, check_version
 from swarmbus.dispatcher.core.control.validate_root_ca import validate_root_ca
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.messages.control import UpdateClusterRequest

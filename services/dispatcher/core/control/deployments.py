@@ -11,15 +11,15 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.port_shares import check_port_usage, get_stored_cost, measure_port_usage
-from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, find_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.kit.messages.control import (
     CreateServiceRequest,
     RemoveServiceRequest,

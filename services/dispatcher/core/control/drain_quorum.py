@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
+from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, is_volume_unpinned
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_task_running,
 )
-from swarmbus.dispatcher.core.volume_affinity import find_pinned_node, is_volume_unpinned
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated

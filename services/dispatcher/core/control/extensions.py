@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, find_by_name, format_name_list
-from swarmbus.dispatcher.core.control.results import (
+from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, find_by_name, format_name_list
+from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
     check_version,

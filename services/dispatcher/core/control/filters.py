@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import NamedT
+from swarmbus.dispatcher.core.base.object_lookup import NamedT
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import Filters, ListRequest
 from swarmbus.kit.model.objects import (

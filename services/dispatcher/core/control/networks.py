@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.networks import build_ingress_network
 from swarmbus.dispatcher.core.allocator.subnet_pools import PoolsExhausted, allocate_ipam_ranges
-from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
-from swarmbus.dispatcher.core.control.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, TaskId

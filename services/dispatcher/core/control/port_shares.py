@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from math import inf
 from typing import Final
 
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.routing.routes import CONFIG_BYTES_MAX
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking import route_costs as costs

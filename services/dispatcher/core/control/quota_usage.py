@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec.structs import asdict
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
+from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port

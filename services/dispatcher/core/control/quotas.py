@@ -19,7 +19,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_cluster
+from swarmbus.dispatcher.core.base.object_lookup import find_cluster
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.port_shares import check_port_shares, may_increase_port_usage
 from swarmbus.dispatcher.core.control.quota_usage import (
     QUICK_STOP_S,
@@ -33,11 +34,10 @@ from swarmbus.dispatcher.core.control.quota_usage import (
     get_stop_time_s,
     limits_tasks,
 )
-from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.specs import needs_task_update
-from swarmbus.dispatcher.core.tasks import is_job
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job
+from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
+from swarmbus.dispatcher.core.versions.specs import needs_task_update
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.messages.quotas import CheckQuotasReply, CheckQuotasRequest, PlannedService, QuotaList
 from swarmbus.kit.model.ids import ServiceId

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import zip_longest
 
-from swarmbus.dispatcher.core.control.object_lookup import find_cluster, find_service
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.object_lookup import find_cluster, find_service
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.orchestrator.rebalance import (
     TaskMove,
     can_rebalance,
@@ -15,7 +15,7 @@ from swarmbus.dispatcher.core.orchestrator.rebalance import (
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import NewId, is_task_active, new_task
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active, new_task
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
 from swarmbus.kit.messages.rebalance import PARALLELISM_MAX, Move, RebalanceReply, RebalanceRequest
 from swarmbus.kit.model.objects import Service, Task

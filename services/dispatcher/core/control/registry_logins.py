@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.secrets_configs import list_versions
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.errors import AlreadyExists, NotFound, ResourceExhausted, reject
 from swarmbus.kit.messages.registry_logins import LoginList, LoginRequest, LogoutRequest
 from swarmbus.kit.model.ids import SecretId

@@ -1,7 +1,7 @@
 """Creates, labels, rotates, and removes secrets and configs. The code uses "payload" for either type.
 
 A rotation creates the new version and updates the services that use it in one transaction. Each service follows its own
-update policy. If one service's update fails, all the updates are rolled back (see ``core/secret_rotation.py``).
+update policy. If one service's update fails, all the updates are rolled back (see ``core/versions/secret_rotation.py``).
 """
 
 from __future__ import annotations
@@ -11,17 +11,19 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.transitions import stop_abandoned_canary_tasks
-from swarmbus.dispatcher.core.control.filters import matches_filters
-from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
-from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
-from swarmbus.dispatcher.core.control.results import (
+from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
     check_version,
     derive_object_id,
 )
-from swarmbus.dispatcher.core.secret_rotation import (
+from swarmbus.dispatcher.core.base.stack_history import get_stack_history
+from swarmbus.dispatcher.core.control.filters import matches_filters
+from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
+from swarmbus.dispatcher.core.versions.canary_transitions import stop_abandoned_canary_tasks
+from swarmbus.dispatcher.core.versions.secret_rotation import (
     CONFIGS,
     SECRETS,
     PayloadT,
@@ -31,9 +33,7 @@ from swarmbus.dispatcher.core.secret_rotation import (
     join_update,
     replace_volume_secret,
 )
-from swarmbus.dispatcher.core.specs import list_unstored_templates
-from swarmbus.dispatcher.core.stack_history import get_stack_history
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import SecretId

@@ -7,38 +7,40 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.autoscaling.transitions import carry_replica_count
-from swarmbus.dispatcher.core.canary.transitions import (
-    IN_PROGRESS,
-    apply_canary_rules,
-    check_can_abort,
-    promote_canary,
-    stop_abandoned_canary_tasks,
-)
+from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
+from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.control.certificate_orders import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import (
     find_internal_host_ports,
     validate_network_attachments,
     with_network_ids,
 )
-from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.port_policies import (
     check_ports_reach_old_tasks,
     find_invalid_policy_data,
     find_missing_policy_objects,
 )
-from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
-from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts, normalize_replicas
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
-from swarmbus.dispatcher.core.control.volume_writers import check_one_writer
+from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
 from swarmbus.dispatcher.core.leases.stored import find_managers_without_leases
-from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
+from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
-from swarmbus.dispatcher.core.rules_part import RulesPart
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
-from swarmbus.dispatcher.core.specs import (
+from swarmbus.dispatcher.core.tasks.dependencies import find_dependency_cycle
+from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, is_job, is_task_running
+from swarmbus.dispatcher.core.versions.canary_transitions import (
+    IN_PROGRESS,
+    apply_canary_rules,
+    check_can_abort,
+    promote_canary,
+    stop_abandoned_canary_tasks,
+)
+from swarmbus.dispatcher.core.versions.replica_counts import carry_replica_count
+from swarmbus.dispatcher.core.versions.scaling_checks import find_canary_volume_conflicts, normalize_replicas
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.specs import (
     build_spec_version,
     get_rollback_target,
     list_unstored_templates,
@@ -50,8 +52,6 @@ from swarmbus.dispatcher.core.specs import (
     with_current_data,
     with_rollback_target,
 )
-from swarmbus.dispatcher.core.system_task_rules import get_system_task_rules
-from swarmbus.dispatcher.core.tasks import get_job_iteration, is_job, is_task_running
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import (

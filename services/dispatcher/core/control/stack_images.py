@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import chain, count
 
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.messages.images import StackStore, StoreTask

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
 from swarmbus.dispatcher.core.control.networks import find_network, validate_network_attachments
-from swarmbus.dispatcher.core.control.results import RequestResult, derive_object_id
-from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
-from swarmbus.dispatcher.core.specs import build_spec_version
-from swarmbus.dispatcher.core.tasks import is_standalone_container_task
+from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit
+from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, ResourceExhausted, reject
 from swarmbus.kit.messages.overlay import to_overlay_network
 from swarmbus.kit.messages.standalone_containers import (

@@ -9,8 +9,8 @@ import re
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name
-from swarmbus.dispatcher.core.control.results import (
+from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name
+from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
     check_version,

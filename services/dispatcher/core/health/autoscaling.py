@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.ingress import WAKE_TIMEOUT_S, get_wake_timeout_s
 from swarmbus.kit.model.networking.served_ports import list_served_ports

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
 from swarmbus.dispatcher.core.canary.analysis import RESPONSES_MIN
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
-from swarmbus.dispatcher.core.canary.transitions import describe_limited_analysis, list_analyzed_ports
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.versions.canary_transitions import describe_limited_analysis, list_analyzed_ports
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.issues import Issue

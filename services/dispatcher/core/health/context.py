@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
-from swarmbus.dispatcher.core.control.volume_writers import Writers, index_writers
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.health.volumes import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.writers import Writers, index_writers
 from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
 from swarmbus.dispatcher.core.metrics.traffic import TrafficHistory
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView

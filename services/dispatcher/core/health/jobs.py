@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.health.remedies import (
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_job_iteration,
     is_task_running,
 )

@@ -11,10 +11,8 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.bind_directories import iter_node_directories
-from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
+from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.control.nodes import find_raft_member
-from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, format_finding, is_node_down
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, describe_node_outage
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
@@ -22,17 +20,19 @@ from swarmbus.dispatcher.core.health.remedies import (
     suggest_directory_fix,
 )
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
-from swarmbus.dispatcher.core.health.volumes import (
+from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
+from swarmbus.dispatcher.core.local_volumes.problems import (
     build_blocked_wake_finding,
     iter_blocked_wakes,
     tasks_waiting_for_node,
 )
+from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
+from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_standalone_container_task,
     is_task_active,
 )
-from swarmbus.dispatcher.core.volume_protection import get_volume_protection
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding, list_reported_chains

@@ -16,7 +16,7 @@ from collections.abc import Container, Iterable
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import filters
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, get_node_issue_key
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.store import Member

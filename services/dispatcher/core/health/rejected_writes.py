@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
+from swarmbus.dispatcher.core.base.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView, get_slot_key
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.kit.model.ids import TaskId

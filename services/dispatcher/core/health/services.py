@@ -9,7 +9,7 @@ from itertools import islice
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.volume_writers import find_server, list_conflicts
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.health.autoscaling import find_scaling_problems
 from swarmbus.dispatcher.core.health.certificates import find_certificate_issues
 from swarmbus.dispatcher.core.health.context import (
@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.health.context import (
     report_finding,
 )
 from swarmbus.dispatcher.core.health.firewalls import find_firewall_issues
+from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
 from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnose_overrunning_job
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
@@ -34,12 +35,11 @@ from swarmbus.dispatcher.core.health.updates import (
     find_update_issues,
 )
 from swarmbus.dispatcher.core.health.volume_issues import find_volume_issues
-from swarmbus.dispatcher.core.health.volumes import diagnose_service_volumes
+from swarmbus.dispatcher.core.local_volumes.problems import diagnose_service_volumes
+from swarmbus.dispatcher.core.local_volumes.writers import find_server, list_conflicts
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.rules_part import RulesPart
-from swarmbus.dispatcher.core.system_task_rules import get_system_task_rules
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
     IDLE_REASON,
     get_job_iteration,

@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import (
+from swarmbus.dispatcher.core.base.object_lookup import (
     format_full_task_name,
 )
+from swarmbus.dispatcher.core.base.stack_history import get_stack_history
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.health.context import (
     STARTUP_OVERDUE_S,
@@ -43,13 +44,13 @@ from swarmbus.dispatcher.core.health.tasks import (
     list_predecessors,
 )
 from swarmbus.dispatcher.core.health.volume_issues import find_volume_node_key
-from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
-from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
+from swarmbus.dispatcher.core.local_volumes.affinity import is_waiting_for_pinned_node
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.routing.routes import find_unrouted_port
-from swarmbus.dispatcher.core.stack_history import get_stack_history
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.dependencies import list_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_task_location
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     get_job_iteration,
     get_restart_policy,
@@ -62,7 +63,6 @@ from swarmbus.dispatcher.core.tasks import (
     may_restart,
     restart_delay,
 )
-from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.objects import Service, Task

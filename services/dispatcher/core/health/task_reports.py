@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
 from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult, has_status_command
-from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState

@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core import tasks
-from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
+from swarmbus.dispatcher.core.base.object_lookup import format_full_task_name
+from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.remedies import (
     JOB_REMEDY,
@@ -17,15 +17,15 @@ from swarmbus.dispatcher.core.health.remedies import (
     suggest_exit_fix,
     suggest_registry_login,
 )
-from swarmbus.dispatcher.core.health.volumes import diagnose_volume_wait
-from swarmbus.dispatcher.core.orchestrator.dependencies import describe_unmet_dependencies, list_unmet_dependencies
-from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
+from swarmbus.dispatcher.core.local_volumes.affinity import is_waiting_for_pinned_node
+from swarmbus.dispatcher.core.local_volumes.problems import diagnose_volume_wait
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
 from swarmbus.dispatcher.core.orchestrator.restart import job_reschedule_time
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, get_slot_key
-from swarmbus.dispatcher.core.system_task_rules import get_system_task_rules
-from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
+from swarmbus.dispatcher.core.tasks import lifecycle as tasks
+from swarmbus.dispatcher.core.tasks.dependencies import describe_unmet_dependencies, list_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import DependencyCondition, NodeState, RestartCondition, TaskState

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.stack_history import get_stack_history
 from swarmbus.dispatcher.core.health.canary import find_canary_stall, format_canary_commands
 from swarmbus.dispatcher.core.health.context import (
     IssueContext,
@@ -24,11 +25,10 @@ from swarmbus.dispatcher.core.health.remedies import (
 from swarmbus.dispatcher.core.orchestrator.lease_order import describe_update_wait
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
-from swarmbus.dispatcher.core.stack_history import get_stack_history
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_task_active,
 )
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.ids import SecretId, TaskId
 from swarmbus.kit.model.objects import Service

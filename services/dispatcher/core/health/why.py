@@ -11,7 +11,9 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_node, find_service, find_task, format_full_task_name
+from swarmbus.dispatcher.core.base.object_lookup import find_node, find_service, find_task, format_full_task_name
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import get_stack_history
 from swarmbus.dispatcher.core.health.autoscaling import explain_scaling, find_scaling_problems
 from swarmbus.dispatcher.core.health.canary import explain_canary, find_canary_stall
 from swarmbus.dispatcher.core.health.certificates import diagnose_certificates
@@ -27,8 +29,6 @@ from swarmbus.dispatcher.core.health.ports import (
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.health.services import diagnose_service
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
-from swarmbus.dispatcher.core.rules_part import RulesPart
-from swarmbus.dispatcher.core.stack_history import get_stack_history
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.diagnosis import STACK_PREFIX, WhyReply

@@ -40,7 +40,7 @@ from swarmbus.dispatcher.core.leases.stored import (
     read_lease,
     without_holder,
 )
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted
 from swarmbus.kit.messages.leases import TaskLeaseReply
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.records import RecordKind
+from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.leases import ServiceLease
 from swarmbus.kit.model.extensions import LEASES_KIND

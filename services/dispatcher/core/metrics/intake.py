@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import partial
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.canary.baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
+from swarmbus.dispatcher.core.metrics.canary_baseline import compute_baseline_error_ratio
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.pacing import ReportPacer
 from swarmbus.dispatcher.core.metrics.recorder import HistoryRecorder

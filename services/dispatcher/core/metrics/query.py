@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from math import ceil
 
-from swarmbus.dispatcher.core.control.object_lookup import find_service
+from swarmbus.dispatcher.core.base.object_lookup import find_service
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory, ServiceHistory
 from swarmbus.dispatcher.core.metrics.marks import unpack_marks
 from swarmbus.dispatcher.core.metrics.recorder import CLOSE_DELAY_S

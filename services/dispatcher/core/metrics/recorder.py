@@ -15,11 +15,11 @@ from math import ceil
 
 from msgspec import Struct, field
 
+from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.series import STEP_S, build_totals
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.sessions.pacing import get_heartbeat_period_s
-from swarmbus.dispatcher.core.tasks import is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_running
 from swarmbus.kit.messages.service_load import ServiceTraffic, ServiceUsage
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Object, Service, Task

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_service
+from swarmbus.dispatcher.core.base.object_lookup import find_service
 from swarmbus.dispatcher.core.metrics.unsaved_databases import UnsavedDatabaseReports
 from swarmbus.kit.messages.task_reports import (
     HEARTBEAT_RESULTS_MAX,

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import chain, count
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
+from swarmbus.dispatcher.core.local_volumes.affinity import slots_with_data
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     SlotKey,
 )
-from swarmbus.dispatcher.core.volume_affinity import slots_with_data
+from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType, PublishMode

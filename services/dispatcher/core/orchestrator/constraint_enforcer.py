@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
+from swarmbus.dispatcher.core.local_volumes.affinity import find_slot_pinned_volumes
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.index import is_node_schedulable, reservable_resources
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     NewId,
     is_global,
     is_job,
@@ -26,7 +26,7 @@ from swarmbus.dispatcher.core.tasks import (
     is_task_active,
     may_have_started,
 )
-from swarmbus.dispatcher.core.volume_affinity import find_slot_pinned_volumes
+from swarmbus.dispatcher.core.tasks.replacement import plan_task_eviction
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.specs import GenericResource, Resources

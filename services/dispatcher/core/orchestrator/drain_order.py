@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from math import inf
 
+from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
     is_global,
@@ -25,7 +26,6 @@ from swarmbus.dispatcher.core.tasks import (
     is_task_active,
     needs_no_stop,
 )
-from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Global

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 
 from swarmbus.dispatcher.core.orchestrator.replicated import is_slot_filled
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -25,7 +24,8 @@ from swarmbus.dispatcher.core.planning.control_loop import (
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.index import is_node_schedulable
-from swarmbus.dispatcher.core.tasks import NewId, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob

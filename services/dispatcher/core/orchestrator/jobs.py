@@ -18,10 +18,9 @@ from itertools import islice
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop, is_node_eligible
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     FUTURE_TOLERANCE_S,
     NewId,
     get_job_iteration,
@@ -32,6 +31,7 @@ from swarmbus.dispatcher.core.tasks import (
     may_restart,
     with_desired_state,
 )
+from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob

@@ -13,10 +13,10 @@ The order is derived again for every decision, because the lease can move while 
 from __future__ import annotations
 
 from swarmbus.dispatcher.core.leases.stored import find_lease_holder
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, TaskSpecMatcher
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, get_slot_key
-from swarmbus.dispatcher.core.tasks import is_task_active, is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, is_task_running
+from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState

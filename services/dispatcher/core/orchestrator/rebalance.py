@@ -23,8 +23,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.leases.stored import find_lease_holder
+from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node
+from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.orchestrator.global_mode import affects_placement
 from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -39,8 +40,13 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.rebalance import RebalanceMove, rebalance, revert_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import NewId, is_on_unusable_node, is_task_active, new_task, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    NewId,
+    is_on_unusable_node,
+    is_task_active,
+    new_task,
+    with_desired_state,
+)
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated

@@ -22,19 +22,19 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VOLUME_REPORT_S, VolumePinningLoop
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.specs import build_spec_version, next_spec_version
-from swarmbus.dispatcher.core.system_task_rules import get_system_task_rules
-from swarmbus.dispatcher.core.tasks import is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     UNKNOWN_NODE,
     build_unknown_node,
     find_tasks_using_volume,
     is_pinning_enabled,
     relocate_volume,
 )
+from swarmbus.dispatcher.core.local_volumes.pinning import VOLUME_REPORT_S, VolumePinningLoop
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, with_desired_state
+from swarmbus.dispatcher.core.versions.specs import build_spec_version, next_spec_version
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service

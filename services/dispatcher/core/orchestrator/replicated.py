@@ -28,9 +28,9 @@ from operator import itemgetter
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.bind_directories import list_slots_with_directories
+from swarmbus.dispatcher.core.local_volumes.affinity import slots_with_data
+from swarmbus.dispatcher.core.local_volumes.bind_directories import list_slots_with_directories
 from swarmbus.dispatcher.core.orchestrator.autoscaled_slots import iter_free_slots
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -41,7 +41,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     IDLE_REASON,
     NewId,
     is_stopped_for_sleep,
@@ -49,7 +49,7 @@ from swarmbus.dispatcher.core.tasks import (
     may_restart,
     with_desired_state,
 )
-from swarmbus.dispatcher.core.volume_affinity import slots_with_data
+from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated as ReplicatedMode

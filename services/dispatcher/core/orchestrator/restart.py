@@ -28,16 +28,13 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.dependencies import describe_unmet_dependencies
-from swarmbus.dispatcher.core.orchestrator.drain_order import DRAIN_WAIT_S, PLACEMENT_WAIT_S, DrainOrder
-from swarmbus.dispatcher.core.orchestrator.task_replacement import (
-    build_replacement_task,
-    is_canary,
-    is_node_lost,
-    list_slot_siblings,
-    may_still_be_running,
-    plan_task_replacement,
+from swarmbus.dispatcher.core.local_volumes.affinity import (
+    find_slot_pinned_volumes,
+    is_pinning_setting_changed,
+    is_waiting_for_pinned_node,
+    starts_first,
 )
+from swarmbus.dispatcher.core.orchestrator.drain_order import DRAIN_WAIT_S, PLACEMENT_WAIT_S, DrainOrder
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     IndependentTaskWrites,
@@ -49,7 +46,8 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.dependencies import describe_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     DRAINED_REASON,
     NewId,
     exited_on_its_own,
@@ -69,11 +67,13 @@ from swarmbus.dispatcher.core.tasks import (
     restart_delay,
     with_desired_state,
 )
-from swarmbus.dispatcher.core.volume_affinity import (
-    find_slot_pinned_volumes,
-    is_pinning_setting_changed,
-    is_waiting_for_pinned_node,
-    starts_first,
+from swarmbus.dispatcher.core.tasks.replacement import (
+    build_replacement_task,
+    is_canary,
+    is_node_lost,
+    list_slot_siblings,
+    may_still_be_running,
+    plan_task_replacement,
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Service, Task

@@ -24,14 +24,12 @@ from functools import cache, partial
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.transitions import IN_PROGRESS
-from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
-from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, starts_first
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.lease_order import find_replaceable_slots
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CrashVerdict
 from swarmbus.dispatcher.core.orchestrator.staged_tasks import cancel_staged_tasks, plan_staged_tasks
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
@@ -44,20 +42,12 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.rules_part import RulesPart
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_mount_sources, normalize_mount_source
 from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.secret_rotation import (
-    build_rotation_failure_reason,
-    describe_new_secrets,
-    find_spec_before_rotation,
-    is_undoing_rotation,
-    rotation_rollback_writes,
-    undo_rotation,
-)
-from swarmbus.dispatcher.core.specs import list_unstored_templates, roll_back_service, with_current_data
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.dependencies import list_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_task_location
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     STAGED,
     NewId,
     has_run,
@@ -69,7 +59,17 @@ from swarmbus.dispatcher.core.tasks import (
     stop_task,
     with_desired_state,
 )
-from swarmbus.dispatcher.core.volume_affinity import find_pinned_node, starts_first
+from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
+from swarmbus.dispatcher.core.versions.canary_transitions import IN_PROGRESS
+from swarmbus.dispatcher.core.versions.secret_rotation import (
+    build_rotation_failure_reason,
+    describe_new_secrets,
+    find_spec_before_rotation,
+    is_undoing_rotation,
+    rotation_rollback_writes,
+    undo_rotation,
+)
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, roll_back_service, with_current_data
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus

@@ -17,8 +17,7 @@ from typing import Final
 
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey
-from swarmbus.dispatcher.core.secret_rotation import SECRETS, is_rotating_secrets, is_undoing_rotation
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_task_finish_time,
     is_in_future,
     is_job,
@@ -26,6 +25,7 @@ from swarmbus.dispatcher.core.tasks import (
     may_restart,
     restart_delay,
 )
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS, is_rotating_secrets, is_undoing_rotation
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import FailureAction, TaskState

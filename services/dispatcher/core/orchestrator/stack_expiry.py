@@ -25,9 +25,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.local_volumes.affinity import find_tasks_using_volume
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
-from swarmbus.dispatcher.core.volume_affinity import find_tasks_using_volume
+from swarmbus.dispatcher.core.versions.specs import iter_secret_and_config_ids
 from swarmbus.kit.model.ids import ConfigId, NodeId
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Secret, Service

@@ -23,14 +23,14 @@ from math import inf
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.handovers import DataHandovers
-from swarmbus.dispatcher.core.orchestrator.dependencies import iter_awaited_services, list_unmet_dependencies
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
+from swarmbus.dispatcher.core.local_volumes.handovers import DataHandovers
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, PlannerView, SlotKey, get_slot_key
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
-from swarmbus.dispatcher.core.tasks import is_staged, stop_task, with_desired_state
+from swarmbus.dispatcher.core.tasks.dependencies import iter_awaited_services, list_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.lifecycle import is_staged, stop_task, with_desired_state
+from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import get_status_reason

@@ -26,7 +26,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
     get_job_iteration,

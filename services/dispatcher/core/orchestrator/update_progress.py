@@ -15,10 +15,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import is_being_prepared
+from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
     get_restart_policy,
@@ -34,7 +34,7 @@ from swarmbus.dispatcher.core.tasks import (
     restart_delay,
     was_stopped_by_node,
 )
-from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
+from swarmbus.dispatcher.core.tasks.replacement import is_being_prepared
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import UpdateConfig

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.rules_part import RulesPart
-from swarmbus.dispatcher.core.secret_rotation import is_rotating_secrets
-from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
+from swarmbus.dispatcher.core.versions.secret_rotation import is_rotating_secrets
+from swarmbus.dispatcher.core.versions.specs import iter_secret_and_config_ids
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId, SecretId, ServiceId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Secret, Service, Task

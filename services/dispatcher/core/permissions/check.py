@@ -21,8 +21,8 @@ from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
-from swarmbus.dispatcher.core.control.results import RequestResult, check_version
+from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
+from swarmbus.dispatcher.core.base.results import RequestResult, check_version
 from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config
 from swarmbus.dispatcher.core.permissions import dropped_grants
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
@@ -35,7 +35,7 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import (
     service_label_denial,
 )
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
-from swarmbus.dispatcher.core.secret_rotation import SECRETS
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.records import RecordKind
+from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.kit.model.extensions import GRANTS_KIND
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.grants import Grant

@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes, select_covering_scopes
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.records import RecordKind
 from swarmbus.kit.model.extensions import OPERATOR_VOLUMES_KIND
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from functools import cached_property
 
+from swarmbus.dispatcher.core.base.stack_history import get_stack_history
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import read_reserved_ports
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
-from swarmbus.dispatcher.core.stack_history import get_stack_history
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap, find_named_overlap

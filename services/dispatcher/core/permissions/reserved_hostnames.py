@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.permissions.sign_ins import end_all_sessions
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.records import RecordKind
 from swarmbus.kit.model.extensions import HOSTNAMES_KIND
 from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS
 from swarmbus.kit.model.networking.ingress import ANY, get_routed_hostnames

@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking import engine_names

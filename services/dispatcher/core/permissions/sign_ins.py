@@ -16,9 +16,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.results import RequestResult
+from swarmbus.dispatcher.core.base.records import RecordKind
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.records import RecordKind
 from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,

@@ -28,8 +28,8 @@ from collections.abc import Callable, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.sessions.pacing import ACKS_PER_S, RECONNECTS_PER_S
-from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, DRAINED_REASON, IDLE_REASON
+from swarmbus.dispatcher.core.base.pacing import ACKS_PER_S, RECONNECTS_PER_S
+from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, DRAINED_REASON, IDLE_REASON
 from swarmbus.kit.messages.routes import PROBLEMS_MAX, AckRoutes, PortProblem
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task

@@ -22,6 +22,7 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import RESERVATIONS, read_reserved_ports
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
@@ -41,7 +42,6 @@ from swarmbus.dispatcher.core.routing.route_policies import (
     with_task_socket,
 )
 from swarmbus.dispatcher.core.routing.single_backends import has_process, list_single_backend
-from swarmbus.dispatcher.core.sessions.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
 from swarmbus.kit.messages.routes import (
     FAKE_CONTAINER_PREFIX,
     Backend,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmbus.dispatcher.core.routing.canary_traffic import is_hidden_canary_task
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import NodeState, TaskState

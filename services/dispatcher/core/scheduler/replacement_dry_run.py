@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.dispatcher.core.bind_directories import list_task_directories
+from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits, indexes_to_bitset

@@ -8,7 +8,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.bind_directories import DIRECTORIES, list_task_directories
+from swarmbus.dispatcher.core.local_volumes.affinity import list_reserved_nodes
+from swarmbus.dispatcher.core.local_volumes.bind_directories import DIRECTORIES, list_task_directories
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     IndependentTaskWrites,
@@ -29,15 +30,14 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, S
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     BACKED_UP_REASON_SUFFIX,
     IDLE_REASON,
     PENDING,
     find_predecessor,
     is_task_active,
 )
-from swarmbus.dispatcher.core.tasks import with_desired_state as wanted_state
-from swarmbus.dispatcher.core.volume_affinity import list_reserved_nodes
+from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state as wanted_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import Availability, NodeState, TaskState

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core import volume_affinity
-from swarmbus.dispatcher.core.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.control.registry_logins import find_task_logins
+from swarmbus.dispatcher.core.local_volumes import affinity as volume_affinity
+from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.permissions.operator_volumes import list_isolated_volumes
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments

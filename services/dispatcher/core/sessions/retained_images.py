@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.session import RETAINED_IMAGES_MAX
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry

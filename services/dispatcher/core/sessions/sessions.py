@@ -20,7 +20,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.sessions.pacing import (
+from swarmbus.dispatcher.core.base.pacing import (
     LARGE_CLUSTER_NODES,
     get_heartbeat_period_s,
     get_reconnection_delay_s,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.control.object_lookup import find_by_name, find_cluster
+from swarmbus.dispatcher.core.base.object_lookup import find_by_name, find_cluster
 from swarmbus.features.alerts.messages import AlertDestination
 from swarmbus.features.alerts.records import ADDRESS_OF, Alert, AlertFormat, address_secret_name, decode_alert
 from swarmbus.kit.errors import NotFound

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.specs import list_unstored_templates, next_spec_version
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
 from swarmbus.features.databases.core.definitions import list_mounted_volumes
 from swarmbus.features.databases.records import FIRST_NODE_LABEL, ORIGIN_LABEL
 from swarmbus.kit.model.ids import ServiceId

@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.dispatcher.core.volume_protection import VolumeOwner
+from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable

@@ -14,8 +14,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.control.nodes import with_manager_status
-from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue, find_unavailable_node_key
 from swarmbus.dispatcher.core.health.quorum import is_expected_to_vote, suggest_new_manager
 from swarmbus.dispatcher.core.health.slots import CRASH_LOOP_FAILURES_MIN

@@ -18,12 +18,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.leases.stored import find_lease_holder
+from swarmbus.dispatcher.core.local_volumes.affinity import get_or_build_copy, is_pinning_enabled
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.tasks import has_run, is_task_active, is_task_running
-from swarmbus.dispatcher.core.volume_affinity import get_or_build_copy, is_pinning_enabled
+from swarmbus.dispatcher.core.tasks.lifecycle import has_run, is_task_active, is_task_running
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import MEMBERS, ORIGIN_LABEL, Database
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts

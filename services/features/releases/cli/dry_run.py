@@ -18,19 +18,19 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.client.convergence import Convergence
+from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.networks import create_network, remove_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
-from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.secrets_configs import (
     create_secret_or_config,
     remove_secret_or_config,
     rotate_secret_or_config,
 )
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
 from swarmbus.dispatcher.core.simulated_swarm import SimulatedSwarm
-from swarmbus.dispatcher.core.specs import build_spec_version
-from swarmbus.dispatcher.core.tasks import is_job
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job
+from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.apply import list_deferring_services
 from swarmbus.features.releases.workflows.planning.plan import (

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.releases.core import rollback_targets

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
+from swarmbus.dispatcher.core.base.stack_history import RemovedService, StackHistory
 from swarmbus.dispatcher.core.health.context import IssueContext
-from swarmbus.dispatcher.core.stack_history import RemovedService, StackHistory
 from swarmbus.features.releases.core.issues import was_job_rolled_back
 from swarmbus.features.releases.core.remedies import find_rollback_command, list_active_releases, list_stack_releases
 from swarmbus.features.releases.records import ReleaseRecord, ReleaseState, decode_releases, is_active_release

@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.tasks import is_global
-from swarmbus.dispatcher.core.volume_affinity import is_volume_unpinned
+from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.data_locations import (

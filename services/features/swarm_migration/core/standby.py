@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.tasks import is_global
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.releases.core.rollout.responses import Reach
 from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerService,

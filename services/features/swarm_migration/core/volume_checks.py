@@ -9,8 +9,12 @@ from collections.abc import Collection, Iterator
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.tasks import is_global
-from swarmbus.dispatcher.core.volume_affinity import get_volume_pin_setting, is_volume_unpinned, max_concurrent_tasks
+from swarmbus.dispatcher.core.local_volumes.affinity import (
+    get_volume_pin_setting,
+    is_volume_unpinned,
+    max_concurrent_tasks,
+)
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.docker_objects import DockerTask, PlacedSlot, list_placed_slots
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts

@@ -16,11 +16,17 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
+from swarmbus.dispatcher.core.local_volumes.affinity import iter_local_volume_mounts
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import BACKED_UP_REASON_SUFFIX, NewId, is_job, is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    BACKED_UP_REASON_SUFFIX,
+    NewId,
+    is_job,
+    is_task_active,
+    with_desired_state,
+)
+from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
 from swarmbus.features.volume_backups.system_tasks import Backup, is_same_repository
 from swarmbus.kit.model.ids import TaskId

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
 from swarmbus.dispatcher.core.health.context import (
     STARTUP_OVERDUE_S,
     IssueContext,
@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.health.context import (
 from swarmbus.dispatcher.core.health.remedies import format_restart_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
-from swarmbus.dispatcher.core.tasks import is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.features.volume_backups.core.status import find_worst_backup_problem, latest_backup_time
 from swarmbus.features.volume_backups.core.stores import (
     backup_uses_store,

@@ -11,7 +11,7 @@ from then on, so the outcome doesn't depend on it:
 Invariants:
 
 - A restore never replaces a copy that a task could have used since the user confirmed the restore.
-- While a job isn't applied, no task starts on the unfinished copy or an empty one (``allocator/volume_pinning.py``).
+- While a job isn't applied, no task starts on the unfinished copy or an empty one (``local_volumes/pinning.py``).
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
-from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks import get_job_iteration, is_task_active
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_tasks_using_volume,
     get_or_build_copy,
     is_on_former_node,
     mark_copy_old,
 )
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
+from swarmbus.dispatcher.core.planning.time_slicing import Slices
+from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, is_task_active
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.system_tasks import Restore
 from swarmbus.kit.model.ids import NodeId, ServiceId

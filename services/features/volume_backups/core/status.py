@@ -14,10 +14,10 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.local_volumes import list_local_volumes
-from swarmbus.dispatcher.core.control.object_lookup import find_node
-from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
-from swarmbus.dispatcher.core.volume_protection import Recovery
+from swarmbus.dispatcher.core.base.object_lookup import find_node
+from swarmbus.dispatcher.core.local_volumes.affinity import iter_local_volume_mounts
+from swarmbus.dispatcher.core.local_volumes.protection import Recovery
+from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository
 from swarmbus.features.volume_backups.core.stores import (
     Outage,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service

@@ -5,7 +5,7 @@ follows:
 
 1. This loop marks the volume as moving, and stops the tasks that use it. Their replacements wait for the move.
 2. When those tasks have stopped, the loop marks the volume as quiesced. The job's task waits for this mark (see
-   ``dispatcher/core/allocator/volume_placement.py``), and then copies the data.
+   ``dispatcher/core/local_volumes/placement.py``), and then copies the data.
 3. When the job completes, one transaction pins the volume to the new copy.
 
 If the job doesn't complete, the volume stays pinned to the original copy, and its tasks resume there.
@@ -29,7 +29,12 @@ from math import inf
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
+from swarmbus.dispatcher.core.local_volumes.affinity import (
+    find_tasks_using_volume,
+    mark_copy_old,
+    may_use_local_volume,
+    relocate_volume,
+)
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -39,13 +44,14 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import NewId, get_task_finish_time, is_job, is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import (
-    find_tasks_using_volume,
-    mark_copy_old,
-    may_use_local_volume,
-    relocate_volume,
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    NewId,
+    get_task_finish_time,
+    is_job,
+    is_task_active,
+    with_desired_state,
 )
+from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.features.volume_moves.core.plans import (
     describe_destination_problem,
     describe_source_problem,

@@ -15,17 +15,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
-from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
-from swarmbus.dispatcher.core.tasks import is_job, is_task_active, new_task
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_slot_pinned_volumes,
     find_tasks_using_volume,
     iter_local_volume_mounts,
     iter_pinned_volume_slots,
     volume_pins_slot,
 )
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job, is_task_active, new_task
+from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId, TaskId

@@ -4,8 +4,8 @@ Nodes report their volumes (``HeldVolume``), and the store has one ``LocalVolume
 that share a name is *pinned*. Tasks that mount that name run on the pinned volume's node or wait for it, so that no
 task starts without the latest data.
 
-``dispatcher/core/volume_affinity.py`` determines which tasks must run on the pinned node, and
-``dispatcher/core/allocator/volume_pinning.py`` determines which volume is pinned.
+``dispatcher/core/local_volumes/affinity.py`` determines which tasks must run on the pinned node, and
+``dispatcher/core/local_volumes/pinning.py`` determines which volume is pinned.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Services share volumes on purpose, as a web server and a worker share uploads, and no setting declares that. So the rule
 depends on what the two services run:
 
-- Two database servers on one data directory always corrupt it. The leader rejects that (``control/volume_writers.py``),
+- Two database servers on one data directory always corrupt it. The leader rejects that (``local_volumes/writers.py``),
   and a node never starts the second one (``agent/core/volume_locks.py``).
 - Two services with the same program and mount target may be one service under two names. That is a warning, unless a
   deployment shows that it is a rename (``features/releases/workflows/planning/handovers.py``).

@@ -6,9 +6,9 @@ cluster backup, and the report would erase what the node knows (``orchestrator/r
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.control.local_volumes import is_late_copy
-from swarmbus.dispatcher.core.volume_affinity import is_on_former_node
+from swarmbus.dispatcher.core.local_volumes.affinity import is_on_former_node
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.local_volumes.requests import is_late_copy
 from swarmbus.kit.messages.session import VolumePin
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume

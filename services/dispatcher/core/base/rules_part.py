@@ -12,14 +12,14 @@ from swarmbus.kit.features import FeaturePart
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+    from swarmbus.dispatcher.core.base.stack_history import StackHistory
     from swarmbus.dispatcher.core.health.context import IssueContext
+    from swarmbus.dispatcher.core.health.health_part import SystemTaskRules
+    from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
+    from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner, VolumeProtection
     from swarmbus.dispatcher.core.permissions.reserved_labels import LabelPermissions
     from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
-    from swarmbus.dispatcher.core.stack_history import StackHistory
-    from swarmbus.dispatcher.core.system_task_rules import SystemTaskRules
-    from swarmbus.dispatcher.core.tasks import NewId
-    from swarmbus.dispatcher.core.volume_protection import VolumeOwner, VolumeProtection
+    from swarmbus.dispatcher.core.tasks.lifecycle import NewId
     from swarmbus.kit.messages.issues import Issue
     from swarmbus.kit.model.objects import Config, Object, Secret, Service
     from swarmbus.kit.model.specs import ServiceSpec

@@ -15,10 +15,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.records import RecordKind
-from swarmbus.dispatcher.core.tasks import get_job_iteration, has_run
+from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, has_run
 from swarmbus.kit.model.extensions import STARTED_VERSIONS_KIND
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.objects import Service, Task

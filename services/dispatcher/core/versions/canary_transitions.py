@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.specs import preserve_rollback_target
-from swarmbus.dispatcher.core.tasks import CANARY_ENDED_REASON, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.versions.specs import preserve_rollback_target
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service, Task

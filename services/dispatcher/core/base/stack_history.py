@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec

@@ -17,7 +17,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
     is_node_up,
 )
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     STAGED,
     NewId,
     get_job_iteration,

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from swarmbus.dispatcher.core.local_volumes.affinity import (
+    describe_volume_wait_reason,
+)
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     is_node_up,
-)
-from swarmbus.dispatcher.core.volume_affinity import (
-    describe_volume_wait_reason,
 )
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service

@@ -1,4 +1,4 @@
-"""The control loop that chooses which node's copy of a local volume tasks use (see ``core/volume_affinity.py``).
+"""The control loop that chooses which node's copy of a local volume tasks use (see ``core/local_volumes/affinity.py``).
 
 Nodes report their local volumes, and this loop writes those reports to the store. When a service mounts a volume that
 needs pinning, the loop pins the volume to the only node that has a copy or runs a task that mounts it. If several nodes
@@ -22,21 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.repinned_tasks import replace_repinned_task
-from swarmbus.dispatcher.core.allocator.volume_placement import UNPINNED, VolumePlacement, get_move_task_placement
-from swarmbus.dispatcher.core.autoscaling.volume_hooks import find_service_to_await
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
-from swarmbus.dispatcher.core.planning.control_loop import (
-    AtomicWriteStep,
-    Key,
-    PlannerView,
-    ReconcilePlan,
-    can_node_keep_tasks,
-    remove_from_index,
-)
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks import NewId, is_global, is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     describe_copy_choice,
     describe_restore_wait,
     describe_stale_copy,
@@ -54,6 +40,20 @@ from swarmbus.dispatcher.core.volume_affinity import (
     mark_copies_stale,
     may_use_local_volume,
 )
+from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import find_service_to_await
+from swarmbus.dispatcher.core.local_volumes.placement import UNPINNED, VolumePlacement, get_move_task_placement
+from swarmbus.dispatcher.core.local_volumes.repinned_tasks import replace_repinned_task
+from swarmbus.dispatcher.core.planning.control_loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    can_node_keep_tasks,
+    remove_from_index,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_global, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task, is_node_lost
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId

@@ -20,16 +20,16 @@ from typing import Generic, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.transitions import (
+from swarmbus.dispatcher.core.permissions.protection import may_revert_rotation
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job
+from swarmbus.dispatcher.core.versions.canary_transitions import (
     STARTING,
     apply_canary_rules,
     stop_abandoned_canary_tasks,
     with_canary_status,
 )
-from swarmbus.dispatcher.core.control.scaling_requests import find_canary_volume_conflicts
-from swarmbus.dispatcher.core.permissions.protection import may_revert_rotation
-from swarmbus.dispatcher.core.specs import list_unstored_templates, next_spec_version, with_rollback_target
-from swarmbus.dispatcher.core.tasks import is_job
+from swarmbus.dispatcher.core.versions.scaling_checks import find_canary_volume_conflicts
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version, with_rollback_target
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Object, Secret, Service, SpecVersion, UpdateStatus, Volume

@@ -1,7 +1,7 @@
 """Generates the warnings about volume data that a user sees when creating or updating a service.
 
 The new spec is compared with the current one, so that each warning appears only once. The warnings explain the volume
-pinning rules that ``core/volume_affinity.py`` defines.
+pinning rules that ``core/local_volumes/affinity.py`` defines.
 """
 
 from __future__ import annotations
@@ -11,18 +11,8 @@ from functools import cache
 
 from msgspec.msgpack import encode
 
-from swarmbus.dispatcher.core.control.duplicate_volumes import (
-    describe_duplicates,
-    describe_size_and_age,
-    format_volume_pin_command,
-    list_volume_copies,
-    stale_copy_remedy,
-)
-from swarmbus.dispatcher.core.control.local_volumes import list_local_volumes
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list
-from swarmbus.dispatcher.core.control.volume_writers import list_sharing_warnings
-from swarmbus.dispatcher.core.tasks import is_global, is_job
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     describe_stale_copy,
     get_volume_pin_setting,
     is_pinning_enabled,
@@ -30,6 +20,16 @@ from swarmbus.dispatcher.core.volume_affinity import (
     max_concurrent_tasks,
     volume_pins_slot,
 )
+from swarmbus.dispatcher.core.local_volumes.duplicates import (
+    describe_duplicates,
+    describe_size_and_age,
+    format_volume_pin_command,
+    list_volume_copies,
+    stale_copy_remedy,
+)
+from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
+from swarmbus.dispatcher.core.local_volumes.writers import list_sharing_warnings
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_job
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import LocalVolume, Node, Service

@@ -7,7 +7,7 @@ drained the old task. A renamed service with a published port would start in tha
 from __future__ import annotations
 
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, is_node_up
-from swarmbus.dispatcher.core.tasks import is_task_active, may_have_started
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, may_have_started
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.states import TaskState

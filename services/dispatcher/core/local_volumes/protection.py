@@ -7,7 +7,7 @@ from functools import cache
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem

@@ -17,11 +17,11 @@ from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.records import RecordKind
+from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.records import RecordKind
-from swarmbus.dispatcher.core.tasks import is_global, is_task_active, is_task_running, may_have_started
-from swarmbus.dispatcher.core.volume_affinity import max_concurrent_tasks
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_task_active, is_task_running, may_have_started
 from swarmbus.kit.model.data_mounts import expand_slot_path
 from swarmbus.kit.model.extensions import DIRECTORIES_KIND
 from swarmbus.kit.model.ids import NodeId, ServiceId

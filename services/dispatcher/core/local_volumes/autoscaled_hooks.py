@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.tasks import is_in_future, is_task_active
-from swarmbus.dispatcher.core.volume_affinity import find_first_slot, find_slot_pinned_volumes, slots_with_data
+from swarmbus.dispatcher.core.local_volumes.affinity import find_first_slot, find_slot_pinned_volumes, slots_with_data
+from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future, is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.states import TaskState

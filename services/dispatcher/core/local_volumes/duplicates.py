@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
-from swarmbus.dispatcher.core.volume_protection import get_volume_protection
+from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.syntax.value_parsing import format_size

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.volume_affinity import max_concurrent_tasks, volume_pins_slot
+from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks, volume_pins_slot
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec

@@ -12,11 +12,9 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
-from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.planning.control_loop import is_node_up
-from swarmbus.dispatcher.core.tasks import is_job, is_task_active, with_task_state
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.base.object_lookup import find_node, format_name_list
+from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_restore_job,
     find_tasks_using_volume,
     get_volume_pin_setting,
@@ -27,7 +25,9 @@ from swarmbus.dispatcher.core.volume_affinity import (
     mark_copies_stale,
     volume_pins_slot,
 )
-from swarmbus.dispatcher.core.volume_protection import find_volume_owner, get_volume_protection
+from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
+from swarmbus.dispatcher.core.planning.control_loop import is_node_up
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job, is_task_active, with_task_state
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import (

@@ -1,6 +1,6 @@
 """Explains why a task is waiting for the node that stores the task's volumes.
 
-``core/volume_affinity.py`` defines which node a task with pinned volumes must run on.
+``core/local_volumes/affinity.py`` defines which node a task with pinned volumes must run on.
 """
 
 from __future__ import annotations
@@ -10,23 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.control.duplicate_volumes import (
-    describe_copies,
-    describe_duplicates,
-    format_volume_pin_command,
-    list_volume_copies,
-    stale_copy_remedy,
-)
-from swarmbus.dispatcher.core.control.local_volumes import is_late_copy, iter_tasks_on_other_copies
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
-from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
-from swarmbus.dispatcher.core.tasks import (
-    is_global,
-    is_task_active,
-)
-from swarmbus.dispatcher.core.volume_affinity import (
+from swarmbus.dispatcher.core.local_volumes.affinity import (
     UNKNOWN_NODE,
     describe_copy_choice,
     describe_restore_wait,
@@ -44,7 +30,21 @@ from swarmbus.dispatcher.core.volume_affinity import (
     iter_pinned_volume_slots,
     list_volumes_to_pin,
 )
-from swarmbus.dispatcher.core.volume_protection import find_volume_owner, get_volume_protection
+from swarmbus.dispatcher.core.local_volumes.duplicates import (
+    describe_copies,
+    describe_duplicates,
+    format_volume_pin_command,
+    list_volume_copies,
+    stale_copy_remedy,
+)
+from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
+from swarmbus.dispatcher.core.local_volumes.requests import is_late_copy, iter_tasks_on_other_copies
+from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    is_global,
+    is_task_active,
+)
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId

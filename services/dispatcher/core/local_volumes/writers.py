@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
-from swarmbus.dispatcher.core.volume_affinity import max_concurrent_tasks
+from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object, Service

@@ -1,19 +1,19 @@
 """Replaces a task that is assigned to a node but isn't running yet, when its volume is pinned to another node.
 
 Such a task would start on the unpinned copy, for example after its restart delay, and its writes would disappear at the
-next restart. ``volume_pinning`` checks this whenever a volume or one of its tasks changes.
+next restart. ``pinning.py`` checks this whenever a volume or one of its tasks changes.
 """
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
+from swarmbus.dispatcher.core.local_volumes.affinity import (
+    find_slot_pinned_volumes,
+)
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
 )
-from swarmbus.dispatcher.core.tasks import NewId, is_job, is_task_active, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import (
-    find_slot_pinned_volumes,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.view import get_node_name

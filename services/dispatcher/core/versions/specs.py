@@ -7,8 +7,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.autoscaling.transitions import carry_replica_count
 from swarmbus.dispatcher.core.permissions.protection import has_restricted_volumes
+from swarmbus.dispatcher.core.versions.replica_counts import carry_replica_count
 from swarmbus.kit.model.ids import ServiceId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Service, SpecVersion

@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks import (
+from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_job_iteration,
     is_global,
     is_job,
