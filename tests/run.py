@@ -47,9 +47,9 @@ def main(arguments: list[str]) -> int:
         sys.exit(str(error))
     become_subreaper()
     _handle_signals()
-    # Tests of real processes spend most of their time waiting, so those runs get two workers per core.
+    # Tests of real processes spend most of their time waiting, so those runs get more workers than cores.
     by_file, cores = tier not in PATHS, len(os.sched_getaffinity(0))
-    workers = os.environ.get("TEST_WORKERS") or str(2 * cores if by_file and tier != "servers" else cores)
+    workers = os.environ.get("TEST_WORKERS") or str(2 * cores + 1 if by_file and tier != "servers" else cores)
     distribution = ("--dist", "loadfile", "--no-loadscope-reorder") if by_file else ("--dist", "worksteal")
     named = any(option.startswith("tests/") for option in options)
     paths = [] if named else [f"tests/{path}" for path in PATHS.get(tier, ())]

@@ -47,7 +47,6 @@ GATE_FILES = (
     "chaos/test_upgrades.py",
     "process/upgrades/test_previous_release.py",
     "process/agent/test_taskd_survival.py",
-    "process/upgrades/test_upgraded_nodes.py",
 )
 """The tests of real processes that the gate always runs."""
 CI_PATHS = (
@@ -68,7 +67,6 @@ CI_PATHS = (
     "process/raft/",
     "process/swarm_migration/",
     "process/upgrades/test_released_databases.py",
-    "process/upgrades/test_upgrade_with_database.py",
     "process/volume_backups/",
     "process/volume_moves/",
     "process/volumes/",
@@ -103,7 +101,7 @@ LONG_TESTS = {
     "process/databases/test_member_status.py": "unit/databases/test_database_members.py",
     "process/databases/test_minimal_host.py::test_postgres_": "process/cli/test_first_run.py",
     "process/databases/test_operator_recovery.py": "process/databases/test_stored_engine_locks.py",
-    "process/databases/test_recipes.py": "process/volumes/test_single_databases.py",
+    "process/databases/test_recipes.py": "process/volumes/test_foreign_writers.py",
     "process/databases/test_recovery.py": "process/databases/test_archive.py",
     "process/databases/test_remote_copies.py": "process/upgrades/test_released_databases.py",
     "process/databases/test_runtimes.py": "shell/images/test_runtime_cache.py",
@@ -113,10 +111,25 @@ LONG_TESTS = {
     "process/releases/test_reference_workload.py": "sim/test_ordinary_edits.py",
     "process/swarm_migration/test_swarm_migration_guide.py": "shell/swarm_migration/test_stack_migration.py",
     "process/upgrades/test_previous_release.py::test_separately_": "chaos/test_upgrades.py",
+    "process/upgrades/test_upgrade_with_database.py": "process/upgrades/test_released_databases.py",
+    "process/upgrades/test_upgraded_nodes.py": "process/upgrades/test_previous_release.py",
     "process/volumes/test_database_on_three_hosts.py": "process/volumes/test_pinned_volumes_end_to_end.py",
-    "process/volumes/test_single_databases.py::test_databases_in_containers": "process/volumes/test_single_databases.py",
+    "process/volumes/test_single_databases.py": "process/volumes/test_foreign_writers.py",
 }
 """The tests of data or permissions that only `make test-full` runs, by ID prefix, each with its closest test in CI."""
+REPEATED_CASES = {
+    "process/applications/test_sqlite_applications.py": ("[none]", "[confined]"),
+    "process/cluster/test_leaving.py": ("test_tasks_get_stop_signal", "test_supervisor_down_stops_containers"),
+    "process/databases/test_archive.py": ("[16]",),
+    "process/databases/test_minimal_host.py": ("test_valkey_life_cycle",),
+    "process/databases/test_postgres_members.py": ("[switchover]", "[launcher.py]"),
+    "process/provisioning/test_uninstall.py": ("test_host_that_left",),
+    "process/volume_backups/test_volume_backup_destinations.py": ("[moto]",),
+    "process/volume_moves/test_docker_volume_moves.py": ("test_volume_move_loses_no_data_when_node_dies",),
+    "process/volume_moves/test_interrupted_moves.py": ("while it is copied",),
+    "sim/test_ordinary_edits.py": ("test_further_year",),
+}
+"""Parts of the names of cases that only `make test-full` runs, because CI has another run of the same fault or step."""
 SERVER_FILES = ("process/provisioning/test_rented_servers.py", "process/upgrades/test_cgroup_repair.py")
 """Virtual machines need the CPUs to themselves."""
 SYSTEM_DIRECTORIES = ("chaos", "container")
@@ -162,7 +175,8 @@ def run_of(test: str) -> str:
     name = test.removeprefix("tests/")
     if name.startswith(SERVER_FILES):
         return "servers"
-    if name.startswith(tuple(LONG_TESTS)):
+    file, _, case = name.partition("::")
+    if name.startswith(tuple(LONG_TESTS)) or any(each in case for each in REPEATED_CASES.get(file, ())):
         return "rest"
     if name.partition("/")[0] not in REAL_PROCESS_DIRECTORIES or name.startswith(GATE_FILES):
         return "gate"

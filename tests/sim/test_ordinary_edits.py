@@ -12,9 +12,13 @@ from tests.support.seeds import SEED
 YEARS = 4
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + YEARS))
-def test_year_of_ordinary_edits_keeps_rules(seed: int) -> None:
+def test_year_of_ordinary_edits_keeps_rules() -> None:
     """``python -m tests.reference --seed SEED`` replays a year."""
+    check_year(*simulate(Year.draw(SEED)))
+
+
+@pytest.mark.parametrize("seed", range(SEED + 1, SEED + YEARS))
+def test_further_year_keeps_rules(seed: int) -> None:
     check_year(*simulate(Year.draw(seed)))
 
 

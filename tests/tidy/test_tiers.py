@@ -14,7 +14,7 @@ from tests import scheduling
 from tests.costs import read_costs
 from tests.mutations.data_safety import DATA_SAFETY
 from tests.mutations.guards import GUARDS
-from tests.tiers import CI_PATHS, GATE_FILES, LONG_TESTS, RUNS, SERVER_FILES, TESTS, run_of
+from tests.tiers import CI_PATHS, GATE_FILES, LONG_TESTS, REPEATED_CASES, RUNS, SERVER_FILES, TESTS, run_of
 
 ROOT = TESTS.parent
 MEMBERS = {
@@ -104,6 +104,8 @@ def test_listed_tests_exist() -> None:
         file, _, function = name.partition("::")
         assert (TESTS / file).exists(), name
         assert not function or f"def {function}" in (TESTS / file).read_text(), name
+    for file, cases in REPEATED_CASES.items():
+        assert [each for each in cases if each.strip("[]") not in (TESTS / file).read_text()] == [], file
 
 
 def test_ci_runs_tests_that_detect_planted_bugs_or_replace_long_tests() -> None:

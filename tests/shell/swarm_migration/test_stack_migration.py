@@ -258,7 +258,7 @@ class Clusters:
 @pytest.fixture
 def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clusters]:
     for module in "cutover", "pulls":
-        monkeypatch.setattr(f"swarmbus.features.swarm_migration.workflows.{module}.POLL_S", 0.02)
+        monkeypatch.setattr(f"swarmbus.features.swarm_migration.workflows.{module}.POLL_S", 0.1)
     with scripted_engine(tmp_path, kind=Manager) as engine:
         assert isinstance(engine, Manager)
         yield Clusters(engine)
