@@ -5,7 +5,7 @@ import { create } from "./create.js";
 import { databasesPage } from "./databases.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
-import { accountPage, alertsPage, usersPage } from "./users_alerts.js";
+import { accountPage, alertsPage, usersPage } from "./users.js";
 import { data, jobs, nodes, secretsPage } from "./views.js";
 import { followLink, isLink, promptForCredential, signInPage, signOut } from "./sign_in.js";
 import * as api from "./api.js";
