@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from aiohttp import web
 
 from swarmbus.features.alerts.records import WAIT_S
@@ -56,4 +58,4 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
     )
 
 
-PART = WebPart(create_routes=_create_routes)
+PART = WebPart(create_routes=_create_routes, script=Path(__file__).parent / "static" / "alerts.js")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Final
 
 from aiohttp import web
@@ -69,4 +70,4 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
     )
 
 
-PART = WebPart(create_routes=_create_routes)
+PART = WebPart(create_routes=_create_routes, script=Path(__file__).parent / "static" / "sessions.js")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from aiohttp import web
@@ -107,4 +108,4 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
     )
 
 
-PART = WebPart(create_routes=_create_routes)
+PART = WebPart(create_routes=_create_routes, script=Path(__file__).parent / "static" / "databases.js")

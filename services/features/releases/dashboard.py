@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
@@ -290,4 +291,4 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
     )
 
 
-PART = WebPart(create_routes=_create_routes)
+PART = WebPart(create_routes=_create_routes, script=Path(__file__).parent / "static" / "releases.js")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from pathlib import Path
 
 from aiohttp import web
 
@@ -28,4 +29,4 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
     return (("POST", "/ui/volume/backup", partial(_schedule_volume_backup, context, owner)),)
 
 
-PART = WebPart(create_routes=_create_routes)
+PART = WebPart(create_routes=_create_routes, script=Path(__file__).parent / "static" / "backups.js")

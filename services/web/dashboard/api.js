@@ -120,8 +120,6 @@ export const diagnose = (id) => request("GET", `/ui/why/${encodeURIComponent(id)
 export const versions = (id) => request("GET", `/ui/versions/${encodeURIComponent(id)}`);
 export const settings = (id) => request("GET", `/ui/settings/${encodeURIComponent(id)}`);
 export const metrics = (id, range) => request("GET", `/ui/metrics/${encodeURIComponent(id)}?range=${range}`);
-export const releases = (name) => request("GET", `/ui/releases/${encodeURIComponent(name)}`);
-export const release = (name, number) => request("GET", `/ui/releases/${encodeURIComponent(name)}/${number}`);
 export const service = (id) => request("GET", path(id));
 
 // -- Updates: read an object, edit its spec, and write it back with the version that was read
@@ -136,7 +134,6 @@ export const plan = ({ id }, spec) =>
   request("POST", `/ui/plan${id ? `?service=${encodeURIComponent(id)}` : ""}`, spec);
 export const saveService = ({ id, version }, spec) =>
   request("POST", id ? `${path(id)}/update?version=${version}` : "/services/create", spec);
-export const stack = (verb, body) => request("POST", `/ui/stack/${verb}`, body);
 // An autoscaled service ignores a number of replicas unless it is pinned.
 export const AUTOSCALE_LABEL = "swarmbus.autoscale.";
 export const scale = (id, replicas, isAutoscaled) =>

@@ -2,26 +2,24 @@
 
 import { button, byId, icon, el, statusIcon, patch } from "./dom.js";
 import { create } from "./create.js";
-import { databasesPage } from "./databases.js";
 import { overview } from "./overview.js";
 import * as panel from "./panel.js";
-import { accountPage, alertsPage, usersPage } from "./users.js";
+import { accountPage, usersPage } from "./users.js";
 import { data, jobs, nodes, secretsPage } from "./views.js";
 import { followLink, isLink, promptForCredential, signInPage, signOut } from "./sign_in.js";
 import * as api from "./api.js";
+import { extendTable, renderExtensions } from "./extensions.js";
 
-const PAGES = {
-  "": ["now", "Overview", overview],
-  jobs: ["jobs", "Jobs", jobs],
-  databases: ["table", "Databases", databasesPage],
-  data: ["data", "Storage", data],
-  secrets: ["lock", "Secrets", secretsPage],
-  nodes: ["nodes", "Nodes", nodes],
-  alerts: ["bell", "Alerts", alertsPage],
-  people: ["people", "Users", usersPage],
-  account: ["people", "", accountPage], // opened from the user menu
-};
-const NAVIGATION = Object.entries(PAGES).filter(([, [, name]]) => name);
+const PAGES = extendTable("page", {
+  "": { icon: "now", label: "Overview", render: overview },
+  jobs: { icon: "jobs", label: "Jobs", render: jobs },
+  data: { icon: "data", label: "Storage", render: data },
+  secrets: { icon: "lock", label: "Secrets", render: secretsPage },
+  nodes: { icon: "nodes", label: "Nodes", render: nodes },
+  people: { icon: "people", label: "Users", render: usersPage },
+  account: { icon: "people", label: "", render: accountPage }, // opened from the user menu
+});
+const NAVIGATION = Object.entries(PAGES).filter(([, { label }]) => label);
 const PRESS_MS = 2000;
 const RETRY_MS = 2000;
 const STREAM_TIMEOUT_MS = 20_000; // the node sends an event every five seconds
@@ -47,12 +45,12 @@ function renderNav(page) {
   };
   patch(
     byId("places"),
-    NAVIGATION.map(([key, [iconName, name]]) =>
+    NAVIGATION.map(([key, { icon: iconName, label }]) =>
       el(
         "a",
         { id: `place-${key}`, href: `#/${key}`, "aria-current": key === page && "page" },
         icon(iconName),
-        name,
+        label,
         statuses[key] && statusIcon(statuses[key]),
       ),
     ),
@@ -83,7 +81,7 @@ function render() {
     byId("place").replaceChildren(...(first === "new" ? [create(parts.slice(1), state)] : []));
     byId("main").scrollTop = 0;
   }
-  if (first !== "new") patch(byId("place"), PAGES[page][2](state));
+  if (first !== "new") patch(byId("place"), PAGES[page].render(state));
   if (isDetail) panel.open(parts, state, focusedId);
   else panel.close();
   document.body.classList.toggle("beside", isDetail);
@@ -142,11 +140,7 @@ function renderUserMenu() {
     "div",
     { class: "menu", id: "mine", popover: "auto" },
     el("label", { class: "check" }, slash, "Use / to focus the filter"),
-    me.ends_at > 0 &&
-      button("Your sessions", () => {
-        list.hidePopover();
-        location.hash = "#/account";
-      }),
+    renderExtensions("userMenu", () => list.hidePopover()),
     api.isSignedIn() && button("Sign out", () => signOut().then(reloadAll)),
   );
   const opener = { type: "button", class: "plain", popovertarget: "mine", id: "who-am-i" };

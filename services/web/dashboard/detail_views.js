@@ -8,12 +8,11 @@ import { propertyList, SHORT_NAME, diagnostics, section, formatTaskAge, tasks } 
 import { meters, nodeStatus, runBars } from "./views.js";
 import { runAction, confirm } from "./dialogs.js";
 import { nodeName } from "./service.js";
-import { releasesTab, rollbackAction } from "./releases.js";
 import { labelsTab } from "./node_labels.js";
 import { shell } from "./shell.js";
-import { variablesTab } from "./variables.js";
 import * as api from "./api.js";
 import { pluralize, day, formatSchedule } from "./format.js";
+import { extendTable, renderExtensions } from "./extensions.js";
 
 const { hasRole } = api;
 
@@ -45,6 +44,32 @@ const jobRow = (entry) =>
     runBars(entry.schedule.runs),
   );
 
+const stackServices = ({ services }, state) => [
+  el(
+    "ul",
+    { class: "group" },
+    services
+      .toSorted((a, b) => a.name.localeCompare(b.name))
+      .map((entry) => (entry.schedule ? jobRow(entry) : row(entry, state))),
+  ),
+];
+
+function stackLogs({ services }, state) {
+  const names = new Map(services.map((entry) => [entry.id, shortName(entry)]));
+  return logs(
+    services.map((entry) => ["service", entry.id]),
+    (line) => [names.get(line.service) ?? "", nodeName(state, line.node)],
+  );
+}
+
+const STACK_TABS = { "": { label: "Services", live: stackServices }, logs: { label: "Logs", build: stackLogs } };
+
+// Returns the selected value of each tab that has one, by the tab's key.
+function mapStackTabs(select) {
+  const values = Object.entries(extendTable("stackTab", STACK_TABS)).map(([key, tab]) => [key, select(tab)]);
+  return Object.fromEntries(values.filter(([, value]) => value));
+}
+
 export const stack = {
   find: (state, name) => {
     const services = state.services.filter((entry) => entry.stack === name);
@@ -52,56 +77,13 @@ export const stack = {
   },
   parentPage: () => "",
   status: stackStatus,
-  actions: ({ name, services }, state) =>
-    services.every(api.canEdit)
-      ? [
-          rollbackAction({ name, services }, state),
-          el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
-          menu(
-            "More actions",
-            button(
-              `Remove ${name}…`,
-              () =>
-                confirm(
-                  `Remove stack ${name}?`,
-                  `This removes ${pluralize(services.length, "service")} and the networks, secrets, and configs ` +
-                    "that the stack file created. Volumes and retained objects, such as databases, are not removed.",
-                  "Remove",
-                  () => api.stack("remove", { stack: name }),
-                  `Removed ${name}`,
-                ),
-              { class: "danger" },
-            ),
-          ),
-        ]
-      : [rollbackAction({ name, services }, state)],
-  views: ({ services }) => ({
-    "": "Services",
-    logs: "Logs",
-    ...(hasRole("viewer") && services.some((entry) => entry.is_app) ? { variables: "Variables" } : {}),
-    ...(hasRole("viewer") ? { releases: "Releases" } : {}),
-  }),
-  liveViews: {
-    releases: releasesTab,
-    "": ({ services }, state) => [
-      el(
-        "ul",
-        { class: "group" },
-        services
-          .toSorted((a, b) => a.name.localeCompare(b.name))
-          .map((entry) => (entry.schedule ? jobRow(entry) : row(entry, state))),
-      ),
-    ],
+  actions: (item, state) => renderExtensions("stackActions", item, state),
+  views: (item) => mapStackTabs(({ label, isShown }) => (!isShown || isShown(item)) && label),
+  get liveViews() {
+    return mapStackTabs((tab) => tab.live);
   },
-  staticViews: {
-    variables: variablesTab,
-    logs: ({ services }, state) => {
-      const names = new Map(services.map((entry) => [entry.id, shortName(entry)]));
-      return logs(
-        services.map((entry) => ["service", entry.id]),
-        (line) => [names.get(line.service) ?? "", nodeName(state, line.node)],
-      );
-    },
+  get staticViews() {
+    return mapStackTabs((tab) => tab.build);
   },
 };
 

@@ -47,3 +47,14 @@ export function confirm(question, effect, verb, action, successText) {
   );
   dialog.showModal();
 }
+
+// Returns a submit handler that sends the form's values, resets the form on success, and then calls `refresh`.
+export const submitHandler = (refresh, work) => async (event) => {
+  event.preventDefault();
+  const form = event.target;
+  await runAction(async () => {
+    await work(Object.fromEntries(new FormData(form)));
+    form.reset();
+  });
+  refresh();
+};

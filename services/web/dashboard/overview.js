@@ -21,17 +21,11 @@ import {
 } from "./lists.js";
 import { hasRole } from "./api.js";
 import { endSentence, formatSchedule, percent, pluralize, sentence, formatShortTime, formatDuration } from "./format.js";
+import { extendTable, renderExtensions } from "./extensions.js";
 
 const MAX_ISSUES = 6; // more would push the services off the screen
 const MAX_EVENTS = 8;
 const SHORT_NODE_NAME_MAX = 6; // a longer name doesn't fit next to the usage bars
-
-// The leader suggests this command only if it would fix the issue.
-function rollbackLink({ mend }) {
-  const [, stack] = /`swarmctl stack rollback ([\w.-]+)`/.exec(mend) ?? [];
-  const choose = stack && el("a", { class: "button", href: `#/stack/${stack}/releases` }, "Roll back…");
-  return choose && hasRole("operator") && el("div", { class: "do acts" }, choose);
-}
 
 function issueRow(entry, now) {
   const text = `${entry.text}${entry.since ? `; ongoing for ${formatDuration(now - entry.since)}` : ""}`;
@@ -53,7 +47,7 @@ function issueRow(entry, now) {
       ),
       entry.words && el("code", { class: "words" }, entry.words.split("\n").at(-1)),
       entry.mend && el("p", { class: "remedy" }, withInlineCode(sentence(entry.mend))),
-      rollbackLink(entry),
+      renderExtensions("issueActions", entry),
     ),
     entry.kind && icon("go"),
   );
@@ -223,11 +217,10 @@ function sidebar(state) {
   );
 }
 
-const STARTER_CARDS = [
-  ["#/new", "Create a service", "Run an image, optionally with a domain name and TLS certificate."],
-  ["#/new/stack", "Deploy a stack", "Deploy related services together. Compose files work unchanged."],
-  ["#/nodes", "Add a node", "More hosts add capacity and let the cluster tolerate a host failure."],
-];
+const STARTER_CARDS = {
+  "#/new": { label: "Create a service", text: "Run an image, optionally with a domain name and TLS certificate." },
+  "#/nodes": { label: "Add a node", text: "More hosts add capacity and let the cluster tolerate a host failure." },
+};
 const empty = () =>
   el(
     "div",
@@ -237,8 +230,8 @@ const empty = () =>
       el(
         "div",
         { class: "cards" },
-        STARTER_CARDS.map(([href, name, text]) =>
-          el("a", { class: "card", href }, el("b", {}, name), el("span", {}, text)),
+        Object.entries(extendTable("starterCard", STARTER_CARDS)).map(([href, { label, text }]) =>
+          el("a", { class: "card", href }, el("b", {}, label), el("span", {}, text)),
         ),
       ),
     ],

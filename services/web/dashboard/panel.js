@@ -3,21 +3,21 @@
 
 import { byId, icon, el, statusIcon, patch } from "./dom.js";
 import { config, secret, volume } from "./storage.js";
-import { database } from "./databases.js";
 import { clearCache } from "./query_cache.js";
 import { address } from "./lists.js";
 import { node, stack, task } from "./detail_views.js";
 import { service } from "./service.js";
+import { extendTable } from "./extensions.js";
 
-const KINDS = { config, database, node, secret, service, stack, task, volume };
+const kinds = () => extendTable("panel", { config, node, secret, service, stack, task, volume });
 let currentView = "",
   stop = () => {},
   returnFocusId = null;
 
-export const isKind = (kind) => Object.hasOwn(KINDS, kind);
+export const isKind = (kind) => Object.hasOwn(kinds(), kind);
 export function parentPageOf([kind, id], state) {
-  const item = KINDS[kind].find(state, id);
-  return item ? KINDS[kind].parentPage(item) : "";
+  const item = kinds()[kind].find(state, id);
+  return item ? kinds()[kind].parentPage(item) : "";
 }
 
 export function close() {
@@ -70,7 +70,7 @@ function showMissing(at, isLive) {
 }
 
 export function open([kind, id, view = ""], state, previous) {
-  const definition = KINDS[kind],
+  const definition = kinds()[kind],
     item = definition.find(state, id),
     at = [kind, id, view].join("/");
   const isNew = currentView !== at,

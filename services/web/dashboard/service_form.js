@@ -3,7 +3,7 @@
 import { AUTO, DAYS, NONE, FREQUENCIES, keepUnedited, readScalingLabels, specOf } from "./service_spec.js";
 import { fileOf } from "./service_stack_file.js";
 import { findCheckProblem, readTaskSettings, taskSettingsSections } from "./task_settings.js";
-import { field, el, withInlineCode } from "./dom.js";
+import { field, el } from "./dom.js";
 import {
   radioGroup,
   portRow,
@@ -28,8 +28,8 @@ import { renderPreview } from "./components.js";
 import { toast } from "./dialogs.js";
 import { joinCommand } from "./shellwords.js";
 import * as api from "./api.js";
+import { renderExtensions } from "./extensions.js";
 
-const DATABASE_LABEL = "swarmbus.database.name";
 const DEBOUNCE_MS = 350; // delay between the last keystroke and the preview request
 
 // -- Form fields
@@ -386,19 +386,6 @@ function buildForm(existing, service, state, choices) {
   ];
 }
 
-// A managed database generates its services from its definition, so a direct change would be rejected or replaced.
-const databaseNotice = (name) =>
-  el(
-    "div",
-    { class: "ask" },
-    el(
-      "p",
-      {},
-      withInlineCode("This service is part of a managed database. To change its settings, use `swarmctl db update`."),
-    ),
-    el("p", {}, el("a", { class: "button", href: address("database", name) }, `Open database ${name}`)),
-  );
-
 export function serviceForm(existing, state) {
   const container = el("div", { class: "both" });
   setTimeout(() => {
@@ -412,8 +399,8 @@ export function serviceForm(existing, state) {
   const nodes = api.request("GET", "/nodes").catch(() => []); // only for suggestions
   Promise.all([existing && api.service(existing.id), networks, nodes])
     .then(([service, networks, nodes]) => {
-      const database = service?.Spec.Labels?.[DATABASE_LABEL];
-      return database ? [databaseNotice(database)] : buildForm(existing, service, state, { networks, nodes });
+      const notices = service ? renderExtensions("serviceEditNotice", service) : [];
+      return notices.length ? notices : buildForm(existing, service, state, { networks, nodes });
     })
     .catch((error) => [el("p", { class: "bad" }, error.message)])
     .then((parts) => container.replaceChildren(...parts));

@@ -1,12 +1,12 @@
-// Detail panels for volumes (with their backups), secrets, and configs. Secret values are never shown.
+// Detail panels for volumes, secrets, and configs. Secret values are never shown.
 
-import { button, el, statusIcon, withInlineCode } from "./dom.js";
+import { button, el, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
-import { copyBox } from "./lists.js";
 import { propertyList } from "./components.js";
-import { runAction, confirm, toast } from "./dialogs.js";
-import { request, hasRole, restart } from "./api.js";
-import { ago, bytes, formatRelativeTime, formatSchedule, ZONE } from "./format.js";
+import { runAction, confirm } from "./dialogs.js";
+import { request, hasRole } from "./api.js";
+import { ago, bytes, formatRelativeTime, formatSchedule } from "./format.js";
+import { renderExtensions } from "./extensions.js";
 
 // -- Volumes
 
@@ -18,59 +18,8 @@ function volumeStatus({ standing: status, why, backup, kept: pinned, system }, {
   return [status, `${backup.last ? `Backed up ${ago(now - backup.last)}` : "Not backed up yet"}${next}`];
 }
 
-const backupRow = (volume, saved, now) =>
-  el(
-    "li",
-    { class: "row run" },
-    statusIcon("good", "backed up"),
-    el("span", {}, formatRelativeTime(saved.at, now)),
-    el("span", { class: "faint" }, bytes(saved.size)),
-    hasRole("admin") &&
-      button("Restore…", () => showRestoreCommand(volume, saved, now), {
-        "aria-label": `Restore the backup from ${formatRelativeTime(saved.at, now)}`,
-      }),
-  );
-
-// A restore can take hours and should be monitored, so show the CLI command, which reports progress.
-function showRestoreCommand({ name }, { id, at }, now) {
-  confirm(`Restore ${name} from the backup of ${formatRelativeTime(at, now)}?`, [
-    `This command restores the backup to a new volume, ${name}-2, and leaves existing data unchanged. ` +
-      "Run it on a host where swarmctl is set up. It reports its progress.",
-    copyBox(`swarmctl volume restore ${name} --at ${id} --as ${name}-2`),
-  ]);
-}
-
-const DESTINATION_HINT =
-  "s3://HOST/BUCKET, sftp://USER@HOST/DIRECTORY, or NODE:/DIRECTORY for a directory on another node.";
-function backupForm({ name }) {
-  const submit = (event) => {
-    event.preventDefault();
-    const { to, at } = Object.fromEntries(new FormData(event.target)),
-      [hour, minute] = at.split(":").map(Number);
-    const body = { volume: name, to: to.trim(), schedule: `${minute} ${hour} * * *`, "schedule-time-zone": ZONE };
-    toast("Starting the first backup…");
-    runAction(() => request("POST", "/ui/volume/backup", body), `Backing up ${name} now and then daily`);
-  };
-  const input = (attributes) => el("input", { required: true, autocomplete: "off", ...attributes });
-  return el(
-    "form",
-    { onsubmit: submit },
-    el("h3", {}, "Daily backup"),
-    el(
-      "label",
-      {},
-      "Destination",
-      input({ name: "to", placeholder: "s3://HOST/BUCKET", "aria-describedby": "places-of-backups" }),
-    ),
-    el("small", { id: "places-of-backups" }, DESTINATION_HINT),
-    el("label", {}, "Time", input({ name: "at", type: "time", value: "03:00" })),
-    el("button", { class: "first" }, "Enable backups"),
-  );
-}
-
-function backups(volume, { now }) {
-  const { backup } = volume,
-    needsBackup = volume.kept && !volume.system;
+function volumeDetails(volume, state) {
+  const { backup } = volume;
   return [
     volume.mend &&
       el(
@@ -78,15 +27,7 @@ function backups(volume, { now }) {
         { class: `reasons ${volume.standing}` },
         el("p", { class: "remedy" }, "Suggested fix: ", withInlineCode(volume.mend)),
       ),
-    backup
-      ? el(
-          "ul",
-          {},
-          backup.saved.map((entry) => backupRow(volume, entry, now)),
-        )
-      : needsBackup &&
-        el("p", { class: "none" }, "Without a backup, the data can't be recovered if this volume is lost."),
-    !backup && needsBackup && hasRole("admin") && backupForm(volume),
+    ...renderExtensions("volumeSections", volume, state),
     el(
       "section",
       {},
@@ -107,12 +48,9 @@ export const volume = {
   find: (state, id) => state.volumes.find((entry) => entry.id === id),
   parentPage: () => "data",
   status: volumeStatus,
-  actions: ({ name, backup }) =>
-    backup &&
-    hasRole("operator") &&
-    button("Back up now", () => runAction(() => restart(backup.job), `Backing up ${name}`), { class: "first" }),
+  actions: (item) => renderExtensions("volumeActions", item),
   views: () => ({ "": "Backups" }),
-  liveViews: { "": backups },
+  liveViews: { "": volumeDetails },
 };
 
 // -- Secrets and configs. A new version replaces the old one through a rolling update of each service.

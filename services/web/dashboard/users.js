@@ -1,12 +1,12 @@
-// The Users and Alerts pages.
+// The Users page, and the page of the user's own account.
 
 import { button, field, el, withInlineCode } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
 import { copyBox, requestRender, group, menu, title } from "./lists.js";
-import { runAction, confirm, toast } from "./dialogs.js";
+import { confirm, submitHandler } from "./dialogs.js";
 import { request, hasRole, me } from "./api.js";
-import { sessionList, showSignInLink } from "./sessions.js";
-import { ago, pluralize, day, formatDuration } from "./format.js";
+import { ago, day, formatDuration } from "./format.js";
+import { renderExtensions } from "./extensions.js";
 
 const ROLE_DESCRIPTIONS = {
   viewer: "read-only access (values hidden)",
@@ -28,19 +28,6 @@ const refresh = () => {
 };
 const option = (value, text, selected) => el("option", { value, selected }, text);
 const stackScope = (stacks) => (stacks.length ? ` in ${stacks.join(", ")}` : "");
-
-// Returns a submit handler that sends the form's values and resets the form on success.
-const submitHandler = (work) => async (event) => {
-  event.preventDefault();
-  const form = event.target;
-  await runAction(async () => {
-    await work(Object.fromEntries(new FormData(form)));
-    form.reset();
-  });
-  refresh();
-};
-
-// -- Users
 
 const userPath = (user) => `/ui/people/${encodeURIComponent(user.name)}`;
 const splitStacks = (text) => text.split(/[\s,]+/).filter(Boolean);
@@ -131,7 +118,7 @@ function userRow(user, now) {
       { class: "both-acts" },
       menu(
         `Actions for ${user.name}`,
-        !isExpired && button("Create a sign-in link", () => showSignInLink(user.name)),
+        !isExpired && renderExtensions("userActions", user),
         button("Change access…", () => changeAccess(user)),
         button("Renew credential…", () => renewCredential(user)),
         button("Revoke…", confirmRemoval, { "aria-label": `Revoke access for ${user.name}` }),
@@ -140,7 +127,7 @@ function userRow(user, now) {
   );
 }
 
-const createUser = submitHandler(async ({ name, role, days, stacks }) => {
+const createUser = submitHandler(refresh, async ({ name, role, days, stacks }) => {
   const body = { name, role, days: Number(days), stacks: splitStacks(stacks) };
   newCredential = { name, ...(await request("POST", "/ui/people", body)) };
 });
@@ -176,92 +163,14 @@ const credentialBox = () =>
     credentialDetails(newCredential),
   );
 
-// -- Alerts
-
-function alertRow(alert) {
-  const path = `/ui/alerts/${encodeURIComponent(alert.name)}`;
-  const test = async () => {
-    toast("Sending a test…");
-    await runAction(() => request("POST", `${path}/test`), `Sent a test notification to ${alert.name}`);
-    refresh();
-  };
-  const confirmRemoval = () =>
-    confirm(
-      `Remove alert ${alert.name}?`,
-      `This stops notifications to ${alert.to}.`,
-      "Remove",
-      async () => {
-        await request("DELETE", path);
-        refresh();
-      },
-      `Removed alert ${alert.name}`,
-    );
-  const statusInfo = alert.problem
-    ? el("span", { class: "bad" }, `delivery failed: ${alert.problem}`)
-    : el("span", { class: "faint" }, `${alert.to}, after ${formatDuration(alert.wait)}`);
-  return el(
-    "li",
-    { class: "row plainly" },
-    el("b", { class: "name" }, alert.name),
-    statusInfo,
-    el(
-      "span",
-      { class: "both-acts" },
-      button("Test", test, { "aria-label": `Send a test to ${alert.name}` }),
-      button("Remove…", confirmRemoval, { "aria-label": `Remove alert ${alert.name}` }),
-    ),
-  );
-}
-
-const createAlert = submitHandler(async ({ name, to, wait }) => {
-  toast("Sending a test…");
-  const address = to.includes("@") && !to.includes(":") ? `mailto:${to.trim()}` : to.trim();
-  await request("POST", "/ui/alerts", { name, to: address, wait: Number(wait) });
-  toast(`Sent a test notification to ${name}`);
-});
-
-const alertForm = () =>
-  el(
-    "form",
-    { class: "inline", "aria-label": "Add an alert", onsubmit: createAlert },
-    field("Name", el("input", { name: "name", autocomplete: "off", required: true, placeholder: "ops" })),
-    field(
-      "Address",
-      el("input", { name: "to", autocomplete: "off", required: true, placeholder: "email address or HTTPS URL" }),
-    ),
-    field(
-      "Notify when an issue lasts",
-      el(
-        "select",
-        { name: "wait" },
-        [1, 5, 15, 60].map((minutes) => option(minutes * 60, pluralize(minutes, "minute"))),
-      ),
-    ),
-    el("button", { class: "first" }, "Add and send a test"),
-  );
-
-export function alertsPage() {
-  if (!hasRole("admin"))
-    return [title("", "Alerts", me.role ? "Only admins can manage alerts." : "Sign in to view alerts.")];
-  const result = cachedQuery("alerts", revision, () => request("GET", "/ui/alerts")) ?? [];
-  const none = el("li", { class: "none" }, "No alerts yet. Add an email address or the webhook URL of a chat channel.");
-  const rows = result.loadError
-    ? [el("li", { class: "none" }, result.loadError)]
-    : result.length
-      ? result.map(alertRow)
-      : [none];
-  const subtitle = "An alert sends a notification when an issue lasts, and again when the issue is resolved.";
-  return [title("", "Alerts", subtitle), group("Receivers", "", ...rows), alertForm()];
-}
-
 export function accountPage({ now }) {
   if (!me.role) return [title("", "You are not signed in", "Sign in to view users.")];
   const text = `Signed in as ${me.name}, with ${ROLE_DESCRIPTIONS[me.role]}${stackScope(me.stacks)}`;
   const expiring = me.ends_at ? `Your access expires in ${formatDuration(me.ends_at - now)}.` : "";
   const subtitle = hasRole("admin") ? expiring : `Only admins can add users. ${expiring}`;
   if (!me.ends_at) return [title("", text, subtitle)]; // the node token and the control socket have no user
-  const link = button("Sign in on another device", () => showSignInLink(me.name));
-  return [title("", text, subtitle, link), sessionList(now, revision, me.name)];
+  const heading = title("", text, subtitle, ...renderExtensions("accountActions"));
+  return [heading, ...renderExtensions("userSections", now, revision, me.name)];
 }
 
 export function usersPage({ now }) {
@@ -291,6 +200,6 @@ export function usersPage({ now }) {
     ),
     credentialBox(),
     userForm(),
-    users.length > 0 && sessionList(now, revision),
+    ...(users.length ? renderExtensions("userSections", now, revision) : []),
   ];
 }

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 from contextlib import aclosing
-from importlib.resources import files
-from pathlib import Path
 from weakref import WeakValueDictionary
 
 from aiohttp import web
@@ -32,18 +30,15 @@ from swarmbus.web.shell.placement_previews import PlacementPreviews
 from swarmbus.web.shell.registry_logins import RegistryLoginHandlers
 from swarmbus.web.shell.service_panel import ServicePanelHandlers
 from swarmbus.web.shell.services import ServiceHandlers
+from swarmbus.web.shell.static_files import create_static_response, get_static_files
 from swarmbus.web.shell.streams import StreamHandlers
 from swarmbus.web.shell.terminals import TICKETS, TerminalHandlers
 from swarmbus.web.shell.usage_reader import UsageReader
 from swarmbus.web.shell.user_handlers import UserHandlers
 from swarmbus.web.shell.web_part import Route, WebPart
 
-_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 LOG_LINES = 200
 """The number of existing log lines to show for each task."""
-
-_DIRECTORY = files("swarmbus.web").joinpath("dashboard")
-_NAMES = frozenset(each.name for each in _DIRECTORY.iterdir())
 
 
 class DashboardHandlers:
@@ -90,11 +85,10 @@ class DashboardHandlers:
         )
 
     async def serve_index_page(self, request: web.Request) -> web.StreamResponse:
-        return _static_file_response("index.html")
+        return create_static_response("index.html")
 
     async def serve_static_file(self, request: web.Request) -> web.StreamResponse:
-        name = request.match_info["name"]
-        return _static_file_response(name) if name in _NAMES else web.Response(status=404)
+        return create_static_response(request.match_info["name"])
 
     async def get_caller_permissions(self, request: web.Request) -> web.StreamResponse:
         return json_response({"change": self._context.has_write_access(request), "token": bool(self._context.token)})
@@ -231,7 +225,7 @@ def is_auth_exempt(request: web.Request) -> bool:
     """Return whether a request needs no sign-in, because it is for a static dashboard file or has a terminal session
     ticket.
     """
-    is_file = request.path == "/" or request.path.removeprefix("/ui/") in _NAMES
+    is_file = request.path == "/" or request.path.removeprefix("/ui/") in get_static_files()
     return request.method in {"GET", "HEAD"} and (is_file or request.path.startswith(TICKETS))
 
 
@@ -248,8 +242,3 @@ def _log_line_to_json(line: LogLine) -> Json:
         "time": sanitize_timestamp(line.timestamp),
         "text": line.data.decode(errors="replace"),
     }
-
-
-def _static_file_response(name: str) -> web.Response:
-    body = _DIRECTORY.joinpath(name).read_bytes()
-    return web.Response(body=body, content_type=_TYPES[Path(name).suffix], charset="utf-8")

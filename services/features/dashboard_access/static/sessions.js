@@ -4,8 +4,9 @@ import { button, el, svg } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
 import { copyBox, group, requestRender } from "./lists.js";
 import { confirm, runAction } from "./dialogs.js";
-import { request } from "./api.js";
+import { me, request } from "./api.js";
 import { ago, day } from "./format.js";
+import { extend } from "./extensions.js";
 
 const REFRESH_S = 10; // sessions aren't part of the state stream
 let revocations = 0;
@@ -22,7 +23,7 @@ function qrCode(rows) {
   );
 }
 
-export const showSignInLink = (user) =>
+const showSignInLink = (user) =>
   runAction(async () => {
     const { url, qr } = await request("POST", "/ui/links", { user, origin: location.origin });
     confirm(`Sign in as ${user}`, [
@@ -61,7 +62,7 @@ function sessionRow(session, now, showsUser) {
 }
 
 // Lists one user's sessions, or everyone's. `revision` changes when a change to a user may have revoked sessions.
-export function sessionList(now, revision, user = "") {
+function sessionList(now, revision, user = "") {
   const path = `/ui/sessions?user=${encodeURIComponent(user)}`;
   const version = `${revision} ${revocations} ${Math.floor(now / REFRESH_S)}`;
   const sessions = cachedQuery(path, version, () => request("GET", path));
@@ -69,3 +70,15 @@ export function sessionList(now, revision, user = "") {
   const none = el("li", { class: "none" }, sessions.loadError ?? "No browser is signed in with a link.");
   return group("Sessions", "", sessions.length ? sessions.map((each) => sessionRow(each, now, !user)) : none);
 }
+
+extend({
+  userMenu: (closeMenu) =>
+    me.ends_at > 0 &&
+    button("Your sessions", () => {
+      closeMenu();
+      location.hash = "#/account";
+    }),
+  userActions: (user) => button("Create a sign-in link", () => showSignInLink(user.name)),
+  accountActions: () => button("Sign in on another device", () => showSignInLink(me.name)),
+  userSections: sessionList,
+});

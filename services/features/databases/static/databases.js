@@ -10,7 +10,9 @@ import { openCreateDialog, openPromoteDialog, openRestoreDialog } from "./databa
 import { listOperations, operationBox, recordOperations } from "./operations.js";
 import { request, hasRole, me, STOPPED } from "./api.js";
 import { ago, bytes, capitalize, pluralize, ZONE } from "./format.js";
+import { extend } from "./extensions.js";
 
+const DATABASE_LABEL = "swarmbus.database.name";
 const POLL_MS = 4000;
 const STALE_MS = 30_000;
 const STATUSES = { ready: "good", unavailable: "bad", stopped: "done", unknown: "warn" }; // others are in progress
@@ -132,7 +134,7 @@ function operations(list, now) {
   return list.length > 0 && el("ul", { "aria-label": "Operations" }, list.map(box));
 }
 
-export function databasesPage(state) {
+function databasesPage(state) {
   const { problem, engines, readAt } = load(),
     all = listDatabases(),
     down = all.filter((each) => each.state === "unavailable");
@@ -235,7 +237,8 @@ function details(item, state) {
   ];
 }
 
-export const database = {
+const databasePanel = {
+  key: "database",
   find: (_state, name) => listDatabases().find((each) => each.name === name),
   parentPage: () => "databases",
   status: (item) => [statusOf(item), item.isStale ? "Unknown: these details are outdated" : capitalize(item.state)],
@@ -248,3 +251,22 @@ export const database = {
   views: () => ({ "": "Overview" }),
   liveViews: { "": details },
 };
+
+// A managed database generates its services from its definition, so a direct change would be rejected or replaced.
+const databaseNotice = (name) =>
+  el(
+    "div",
+    { class: "ask" },
+    el(
+      "p",
+      {},
+      withInlineCode("This service is part of a managed database. To change its settings, use `swarmctl db update`."),
+    ),
+    el("p", {}, el("a", { class: "button", href: address("database", name) }, `Open database ${name}`)),
+  );
+
+extend({
+  page: { key: "databases", after: "jobs", icon: "table", label: "Databases", render: databasesPage },
+  panel: databasePanel,
+  serviceEditNotice: ({ Spec: spec }) => spec.Labels?.[DATABASE_LABEL] && databaseNotice(spec.Labels[DATABASE_LABEL]),
+});

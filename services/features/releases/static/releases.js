@@ -1,11 +1,17 @@
-// The releases of a stack: its history, and the deployed file that the editor starts from.
+// The releases of a stack: its history, and the actions that deploy, roll back, and remove the stack.
 
 import { button, el, statusIcon } from "./dom.js";
 import { cachedQuery } from "./query_cache.js";
 import { row } from "./overview.js";
 import * as api from "./api.js";
-import { formatRelativeTime } from "./format.js";
+import { formatRelativeTime, pluralize } from "./format.js";
+import { confirm } from "./dialogs.js";
+import { menu } from "./lists.js";
+import { extend } from "./extensions.js";
 import { openRollback } from "./rollback.js";
+import { release, releases, stack as changeStack } from "./stack_api.js";
+import { stackEditor } from "./stack_editor.js";
+import "./variables.js";
 
 const REFRESH_S = 3;
 const ERROR_LINES_MAX = 3;
@@ -51,7 +57,7 @@ function releaseItem(entry, { name, services }, state) {
   const details =
     canHaveErrors &&
     api.hasRole("operator") &&
-    cachedQuery(`release ${entry.id}`, entry.state, () => api.release(name, number));
+    cachedQuery(`release ${entry.id}`, entry.state, () => release(name, number));
   const isEditable = entry.state === "rolled back" && details?.file && services.every(api.canEdit);
   const pending = status === "wait" ? services.filter((each) => !each.schedule) : [];
   return el(
@@ -86,11 +92,11 @@ function releaseItem(entry, { name, services }, state) {
 function queryReleases(item, state) {
   // Releases aren't part of the dashboard state, and can end without a change to any service.
   const version = [Math.floor(state.now / REFRESH_S), ...item.services.map((each) => each.changed)].join(" ");
-  return cachedQuery(`releases ${item.name}`, version, () => api.releases(item.name));
+  return cachedQuery(`releases ${item.name}`, version, () => releases(item.name));
 }
 
 // After a release that failed and wasn't rolled back, returns a button that restores the last release that worked.
-export function rollbackAction(item, state) {
+function rollbackAction(item, state) {
   const history = canRollBack(item.services) && queryReleases(item, state);
   if (history?.[0]?.state !== "failed") return null;
   const good = history.find((each) => each.is_target && each.state === "succeeded");
@@ -111,37 +117,45 @@ export function releasesTab(item, state) {
   ];
 }
 
-// Returns the file of a release, a note about its origin, and warnings about the parts that the dashboard can't deploy
-// as swarmctl did. By default, that is the current release with the running images. `follows` is the latest release.
-export async function loadDeployedFile(name, wanted) {
-  const history = await api.releases(name);
-  const entry = history.find((each) => (wanted ? String(each.number) === wanted : each.is_current));
-  if (!entry) return { note: "No deployed file is recorded. Enter the complete updated file." };
-  const path = `/ui/releases/${encodeURIComponent(name)}/${entry.number}/file${wanted ? "?images=recorded" : ""}`;
-  const { file, built, untrusted_author: author, ...images } = await api.request("GET", path);
-  if (!file)
-    return { note: `Release ${entry.number} has no file that you may read. Enter the complete updated file.` };
-  const documents = file.split(/^---$/m).filter((part) => /^[^#\s]/m.test(part));
-  const warnings = [
-    author && `Operator ${author} supplied this file. You deploy it with an admin's permissions, so read all of it first.`,
-    built.length > 0 &&
-      `The dashboard doesn't have the source code of ${built.join(", ")}. Deploy this stack with \`swarmctl\`.`,
-    documents.length > 1 &&
-      "This release had several files, which are separated by `---`. Merge them, for example with " +
-        "`swarmctl stack config`.",
-    ...images.replaced_variables.map(
-      ([written, image]) => `\`${written}\` was replaced with \`${image}\`. Your own file still has the variable.`,
-    ),
-    images.problem && `The dashboard can't update the images, because ${images.problem}.`,
-    images.unset_images.length > 0 &&
-      `The file may not have the deployed image of ${images.unset_images.join(", ")}. Check it in the preview.`,
-    /\$[{\w]/.test(file.replaceAll("$$", "")) &&
-      "This file has variables, and their values aren't recorded. Replace each variable with its value, or confirm " +
-        "its default in the preview.",
-  ];
-  const origin = wanted ? "that it deployed" : "that run now";
-  const note =
-    `This is the file of release ${entry.number} (${entry.state}), from ${entry.source}` +
-    (images.has_new_images ? `, with the images ${origin}.` : ".");
-  return { file, note, warnings: warnings.filter(Boolean), follows: history[0].number };
+// The leader suggests this command only if it would fix the issue.
+function rollbackLink({ mend }) {
+  const [, stack] = /`swarmctl stack rollback ([\w.-]+)`/.exec(mend) ?? [];
+  const choose = stack && el("a", { class: "button", href: `#/stack/${stack}/releases` }, "Roll back…");
+  return choose && api.hasRole("operator") && el("div", { class: "do acts" }, choose);
 }
+
+function editActions({ name, services }) {
+  if (!services.every(api.canEdit)) return [];
+  const confirmRemoval = () =>
+    confirm(
+      `Remove stack ${name}?`,
+      `This removes ${pluralize(services.length, "service")} and the networks, secrets, and configs ` +
+        "that the stack file created. Volumes and retained objects, such as databases, are not removed.",
+      "Remove",
+      () => changeStack("remove", { stack: name }),
+      `Removed ${name}`,
+    );
+  return [
+    el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
+    menu("More actions", button(`Remove ${name}…`, confirmRemoval, { class: "danger" })),
+  ];
+}
+
+extend({
+  stackTab: { key: "releases", label: "Releases", isShown: () => api.hasRole("viewer"), live: releasesTab },
+  stackActions: (item, state) => [rollbackAction(item, state), ...editActions(item)],
+  issueActions: rollbackLink,
+  createForm: {
+    key: "stack",
+    after: "",
+    label: "Stack",
+    find: (_state, name, number) => (name ? { name, release: number } : null),
+    build: stackEditor,
+  },
+  starterCard: {
+    key: "#/new/stack",
+    after: "#/new",
+    label: "Deploy a stack",
+    text: "Deploy related services together. Compose files work unchanged.",
+  },
+});

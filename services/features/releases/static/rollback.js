@@ -2,7 +2,7 @@
 
 import { button, byId, el } from "./dom.js";
 import { confirm, toast } from "./dialogs.js";
-import { releases, stack } from "./api.js";
+import { releases, stack } from "./stack_api.js";
 import { checkbox, imageChanges, notes } from "./stack_preview.js";
 
 // An option is offered once the command's output has named its flag.

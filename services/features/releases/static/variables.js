@@ -6,6 +6,7 @@ import { section } from "./components.js";
 import { formDialog, messageLines } from "./form_dialog.js";
 import { canEdit, hasRole, request } from "./api.js";
 import { pluralize } from "./format.js";
+import { extend } from "./extensions.js";
 
 const POLL_MS = 1500;
 // A release in any other state is still active.
@@ -280,3 +281,13 @@ export function variablesTab({ name, services }) {
   };
   return { element: tab.element, start: () => load(tab), stop };
 }
+
+extend({
+  stackTab: {
+    key: "variables",
+    after: "logs",
+    label: "Variables",
+    isShown: ({ services }) => hasRole("viewer") && services.some((entry) => entry.is_app),
+    build: variablesTab,
+  },
+});

@@ -1,0 +1,43 @@
+"""Tests the dashboard in a browser, with and without the scripts of features."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from swarmbus.web.shell.static_files import collect_static_files
+from tests.support.clients.page_browser import CHROMIUM, opened, serve_dashboard, sign_in
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
+]
+STACK_TABS = """async () =>
+  Object.values((await import("/ui/detail_views.js")).stack.views({ services: [{ is_app: true }] }))"""
+
+
+def test_features_add_pages_in_order_and_core_works_without_them(browser: Browser, tmp_path: Path) -> None:
+    with serve_dashboard(tmp_path) as dashboard, closing(opened(browser, dashboard.address)) as page:
+        errors: list[str] = []
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        sign_in(page)
+        page.locator("#new").click()
+        links, forms = page.locator("#places a"), page.locator(".create .views a")
+        names = ["Overview", "Jobs", "Databases", "Storage", "Secrets", "Nodes", "Alerts", "Users"]
+        expect(links).to_contain_text(names)
+        expect(forms).to_have_text(["Service", "Stack", "Secret", "Config"])
+        assert page.evaluate(STACK_TABS) == ["Services", "Logs", "Variables", "Releases"]
+
+        core = collect_static_files([])["main.js"]
+        page.route("**/ui/main.js", lambda route: route.fulfill(body=core, content_type="text/javascript"))
+        page.reload()
+        expect(forms).to_have_text(["Service", "Secret", "Config"])
+        assert page.evaluate(STACK_TABS) == ["Services", "Logs"]
+        expect(links).to_have_count(6)
+        for link in links.all():
+            link.click()
+            expect(link).to_have_attribute("aria-current", "page")
+        assert errors == []
