@@ -125,6 +125,8 @@ class Suite:
         if file.suffix == ".md":
             return set(), set()
         package_tests = find_package_tests(self._tests, path)
+        if file.parent.name == "static":  # The dashboard's tests also cover the pages of features.
+            package_tests |= self._list("tests/process/web/test_dashboard_", "tests/unit/web/test_static_files.py")
         if file.suffix != ".py":  # No test imports the dashboard's files.
             return package_tests, set()
         importers = self._importers[_name_module(path)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 
 from aiohttp import web
 
@@ -132,4 +133,7 @@ def _error_response(error: SwarmError) -> web.Response:
     return json_response({"message": "\n".join((str(error), *getattr(error, "__notes__", ())))}, status=status)
 
 
-PART = WebPart(create_routes=lambda context, owner: VariableHandlers(context, owner).routes())
+PART = WebPart(
+    create_routes=lambda context, owner: VariableHandlers(context, owner).routes(),
+    script=Path(__file__).parent / "static" / "variables.js",
+)

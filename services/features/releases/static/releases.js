@@ -11,7 +11,6 @@ import { extend } from "./extensions.js";
 import { openRollback } from "./rollback.js";
 import { release, releases, stack as changeStack } from "./stack_api.js";
 import { stackEditor } from "./stack_editor.js";
-import "./variables.js";
 
 const REFRESH_S = 3;
 const ERROR_LINES_MAX = 3;
