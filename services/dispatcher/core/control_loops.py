@@ -5,11 +5,15 @@ One run through all the loops is called a pass. Each loop sees the decisions tha
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import ClassVar
+
+from msgspec import Struct
+
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
 from swarmbus.dispatcher.core.allocator.networks import IngressNetworkLoop
 from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.leases.loop import LeaseLoop
 from swarmbus.dispatcher.core.local_volumes.bind_directories import BindDirectoryLoop
@@ -35,9 +39,25 @@ from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.dispatcher.core.tasks.started_versions import StartedVersionLoop
-from swarmbus.kit.features import load_parts
+from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import NodeId
+
+
+class FeatureLoop(Struct, frozen=True, kw_only=True):
+    """A control loop that runs in each pass on the leader."""
+
+    after: type[ControlLoop]
+    """The core's loop that this one follows. Loops that follow the same one run in the order of the registry."""
+    create: Callable[[NewId, VolumePinningLoop], ControlLoop]
+
+
+class LoopsPart(FeaturePart, frozen=True, kw_only=True):
+    """The part of a feature that adds control loops."""
+
+    MODULE: ClassVar[str] = "loops"
+
+    loops: tuple[FeatureLoop, ...]
 
 
 def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> tuple[ControlLoop, ...]:
@@ -77,7 +97,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         SpecVersionCollector(),  # Deletes unused task templates, after TaskReaper has deleted their tasks.
         SecretConfigVersionCollector(),  # Deletes unused secret and config versions, after their templates are deleted.
     )
-    feature_loops = [each for part in load_parts(RulesPart) for each in part.loops]
+    feature_loops = [each for part in load_parts(LoopsPart) for each in part.loops]
     assert {each.after for each in feature_loops} <= set(map(type, core_loops)), "a feature follows a loop of the core"
     loops: list[ControlLoop] = []
     for loop in core_loops:

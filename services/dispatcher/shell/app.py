@@ -22,10 +22,14 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
+from swarmbus.dispatcher.core.control_loops import LoopsPart
 from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
+from swarmbus.dispatcher.core.local_volumes.protection import VolumeProtectionPart
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
@@ -157,6 +161,9 @@ class DispatcherApp:
         self._listener = await self._runtime.bus.listen_local(self._settings.socket("dispatcher"), table)
 
     def _start_features(self, requests: RequestProcessor) -> None:
+        # Without this, the first request that needs a part would block the leader while it is imported.
+        for kind in (RulesPart, VolumeProtectionPart, HealthPart, LoopsPart):
+            load_parts(kind)
         dependencies = ControllerDependencies(requests=requests, replica=self._replica, settings=self._settings)
         for part in load_parts(ControllerPart):
             if (controller := part.start(dependencies)) is not None:

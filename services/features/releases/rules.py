@@ -1,4 +1,4 @@
-"""Adds the rules of releases to the dispatcher: their labels, their issues, and what they retain for a rollback."""
+"""Adds the rules of releases to the dispatcher: their labels, and what they retain for a rollback."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON
 from swarmbus.features.releases.core.attachments import ATTACHMENTS_LABEL
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
-from swarmbus.features.releases.core.issues import find_release_issues, find_unsafe_settings_issue
 from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
 from swarmbus.features.releases.records import (
     RELEASE_STACK_LABEL,
@@ -55,8 +54,6 @@ PART = RulesPart(
         RELEASE_STACK_LABEL: ADMINS_ONLY,
         RELEASE_STATE_LABEL: ADMINS_ONLY,
     },
-    find_service_issues=find_release_issues,
-    find_outage_issues=find_unsafe_settings_issue,  # An update that was rolled back must not hide it.
     list_retained_images=_list_retained_images,
     is_version_retained=_is_version_retained,
     restore_object=stop_restored_release,

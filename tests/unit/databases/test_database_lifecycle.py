@@ -9,15 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.parsing import port as parse_port
+from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups
-from swarmbus.dispatcher.core.permissions.reserved_labels import (
-    LabeledObjectType,
-    get_label_denial_reason,
-    service_label_denial,
-)
+from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.records import (
     DEFINITION_LABEL,

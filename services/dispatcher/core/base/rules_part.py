@@ -1,39 +1,35 @@
-"""The part of a feature that adds decisions to the dispatcher. Like the rest of the core, it performs no I/O."""
+"""The part of a feature that adds rules about stored objects to the dispatcher. It performs no I/O.
+
+Every layer of the core reads this part, so it uses no types from higher layers. Those define their own parts:
+``VolumeProtectionPart``, ``HealthPart``, and ``LoopsPart``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, ClassVar
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from typing import ClassVar, Final
 
-from msgspec import Struct
-
-from swarmbus.kit.features import FeaturePart
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from swarmbus.dispatcher.core.base.stack_history import StackHistory
-    from swarmbus.dispatcher.core.health.context import IssueContext
-    from swarmbus.dispatcher.core.health.health_part import SystemTaskRules
-    from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
-    from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner, VolumeProtection
-    from swarmbus.dispatcher.core.permissions.reserved_labels import LabelPermissions
-    from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
-    from swarmbus.dispatcher.core.tasks.lifecycle import NewId
-    from swarmbus.kit.messages.issues import Issue
-    from swarmbus.kit.model.objects import Config, Object, Secret, Service
-    from swarmbus.kit.model.specs import ServiceSpec
-    from swarmbus.kit.model.storage.local_volumes import VolumeKey
-    from swarmbus.kit.model.task_declarations import SystemTask
-    from swarmbus.kit.state.view import StoreView
+from swarmbus.dispatcher.core.base.label_permissions import LabelPermissions
+from swarmbus.dispatcher.core.base.stack_history import StackHistory
+from swarmbus.kit.features import FeaturePart, load_parts
+from swarmbus.kit.model.objects import Config, Object, Secret, Service
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.task_declarations import SystemTask
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.state.view import StoreView
 
 
-class FeatureLoop(Struct, frozen=True, kw_only=True):
-    """A control loop that runs in each pass on the leader."""
+class SystemTaskRules:
+    """The rules for one kind of system task. The defaults apply to every other service."""
 
-    after: type[ControlLoop]
-    """The core's loop that this one follows. Loops that follow the same one run in the order of the registry."""
-    create: Callable[[NewId, VolumePinningLoop], ControlLoop]
+    def apply_update(self, old: Service, new: Service) -> Service:
+        """Return the service to store when a request replaces its spec."""
+        return new
+
+    def follow_unverified_host(self, view: StoreView, service: Service) -> Iterable[Service]:
+        """Return the services to write when ``data_node_id`` is replaced by a host that only has the same hostname."""
+        return ()
 
 
 class RulesPart(FeaturePart, frozen=True, kw_only=True):
@@ -41,18 +37,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
 
     reserved_labels: Mapping[str, LabelPermissions] = {}
     """The feature's ``swarmbus.*`` labels, each with an operator's permissions. A name that ends with a dot is a prefix."""
-    loops: tuple[FeatureLoop, ...] = ()
     system_tasks: Mapping[type[SystemTask], SystemTaskRules] = {}
     """The rules for the services of each of the feature's kinds of system task."""
-    volume_protection: VolumeProtection | None = None
-    find_volume_owner: Callable[[StoreView, VolumeKey], VolumeOwner | None] = lambda view, key: None
-    """Returns how a local volume is recovered, if it belongs to one of the feature's objects."""
-    find_service_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
-    """Returns more issues of a service. It isn't called while the service's tasks or its update have an issue."""
-    find_outage_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
-    """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
-    describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()
-    """Returns the notes that ``why`` shows for a service, with or without issues."""
     list_retained_images: Callable[[StoreView], Iterable[str]] = lambda view: ()
     """Returns the images that nodes must retain without a task, the most important first."""
     is_version_retained: Callable[[StoreView, Secret | Config], bool] = lambda view, version: False
@@ -63,7 +49,25 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether an update changes only the feature's own settings, so that it doesn't rerun a job."""
     replaces_broken_version: Callable[[StoreView, Service], bool] = lambda view, service: False
     """Returns whether a service's previous version never worked, so that a failing update continues."""
-    suggest_database: Callable[[StoreView, Service], str] = lambda view, service: ""
-    """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
     stack_history: StackHistory | None = None
     """The record of the deployments of stacks. At most one feature has it."""
+
+
+_DEFAULT_RULES: Final = SystemTaskRules()
+
+
+def get_system_task_rules(service: Service) -> SystemTaskRules:
+    kind = classify_system_task(service.spec)
+    return _DEFAULT_RULES if kind is None else _load_system_task_rules().get(type(kind), _DEFAULT_RULES)
+
+
+@cache
+def _load_system_task_rules() -> Mapping[type[SystemTask], SystemTaskRules]:
+    return {kind: rules for part in load_parts(RulesPart) for kind, rules in part.system_tasks.items()}
+
+
+@cache
+def get_stack_history() -> StackHistory:
+    found = [part.stack_history for part in load_parts(RulesPart) if part.stack_history is not None]
+    assert len(found) <= 1, "only one feature records deployments"
+    return found[0] if found else StackHistory()

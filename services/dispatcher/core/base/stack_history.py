@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import cache
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.state.view import StoreView
-
-if TYPE_CHECKING:
-    from swarmbus.dispatcher.core.health.context import IssueContext
 
 
 class RemovedService(Struct, frozen=True, kw_only=True):
@@ -59,14 +52,3 @@ class StackHistory:
         Return None if no deployment is responsible for the update.
         """
         return None
-
-    def was_job_rolled_back(self, context: IssueContext, service: Service) -> bool:
-        """Return whether a one-time service's stack was rolled back after its last change, which left it as it was."""
-        return False
-
-
-@cache
-def get_stack_history() -> StackHistory:
-    found = [part.stack_history for part in load_parts(RulesPart) if part.stack_history is not None]
-    assert len(found) <= 1, "only one feature records deployments"
-    return found[0] if found else StackHistory()

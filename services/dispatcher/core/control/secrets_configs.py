@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.base.results import (
     check_version,
     derive_object_id,
 )
-from swarmbus.dispatcher.core.base.stack_history import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_system_task_rules
 from swarmbus.dispatcher.core.control.certificate_orders import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import (
     find_internal_host_ports,
@@ -23,7 +23,6 @@ from swarmbus.dispatcher.core.control.port_policies import (
     find_missing_policy_objects,
 )
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
-from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
 from swarmbus.dispatcher.core.leases.stored import find_managers_without_leases
 from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule

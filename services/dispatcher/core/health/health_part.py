@@ -1,25 +1,22 @@
-"""Lets a feature report on the services of its system tasks, and react when they change."""
+"""The part of a feature that adds issues, findings, and advice to the health of services. It performs no I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import ClassVar, Final
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.kit.features import load_parts
+from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.task_declarations import SystemTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
 
-if TYPE_CHECKING:
-    from swarmbus.dispatcher.core.health.context import IssueContext
 
-
-class SystemTaskRules:
-    """The rules for one kind of system task. The defaults apply to every other service."""
+class SystemTaskHealth:
+    """Finds the issues of one kind of system task. The defaults apply to every other service."""
 
     def find_issues(self, context: IssueContext, service: Service) -> Iterable[Issue]:
         return ()
@@ -36,23 +33,32 @@ class SystemTaskRules:
         """Return the issue that replaces that of the tasks during an outage, or None if other issues cover it."""
         return None
 
-    def apply_update(self, old: Service, new: Service) -> Service:
-        """Return the service to store when a request replaces its spec."""
-        return new
 
-    def follow_unverified_host(self, view: StoreView, service: Service) -> Iterable[Service]:
-        """Return the services to write when ``data_node_id`` is replaced by a host that only has the same hostname."""
-        return ()
+class HealthPart(FeaturePart, frozen=True, kw_only=True):
+    MODULE: ClassVar[str] = "health"
+
+    system_tasks: Mapping[type[SystemTask], SystemTaskHealth] = {}
+    """The checks for the services of each of the feature's kinds of system task."""
+    find_service_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
+    """Returns more issues of a service. It isn't called while the service's tasks or its update have an issue."""
+    find_outage_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
+    """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
+    describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()
+    """Returns the notes that ``why`` shows for a service, with or without issues."""
+    suggest_database: Callable[[StoreView, Service], str] = lambda view, service: ""
+    """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
+    was_job_rolled_back: Callable[[IssueContext, Service], bool] = lambda context, service: False
+    """Returns whether a one-time service's stack was rolled back after its last change, which left it as it was."""
 
 
-_DEFAULT_RULES: Final = SystemTaskRules()
+_DEFAULT_HEALTH: Final = SystemTaskHealth()
 
 
-def get_system_task_rules(service: Service) -> SystemTaskRules:
+def get_system_task_health(service: Service) -> SystemTaskHealth:
     kind = classify_system_task(service.spec)
-    return _DEFAULT_RULES if kind is None else _load_rules().get(type(kind), _DEFAULT_RULES)
+    return _DEFAULT_HEALTH if kind is None else _load_system_task_health().get(type(kind), _DEFAULT_HEALTH)
 
 
 @cache
-def _load_rules() -> Mapping[type[SystemTask], SystemTaskRules]:
-    return {kind: rules for part in load_parts(RulesPart) for kind, rules in part.system_tasks.items()}
+def _load_system_task_health() -> Mapping[type[SystemTask], SystemTaskHealth]:
+    return {kind: health for part in load_parts(HealthPart) for kind, health in part.system_tasks.items()}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 
-from swarmbus.dispatcher.core.base.stack_history import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.stored_logins import format_login_command

@@ -9,7 +9,6 @@ from itertools import islice
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.health.autoscaling import find_scaling_problems
 from swarmbus.dispatcher.core.health.certificates import find_certificate_issues
 from swarmbus.dispatcher.core.health.context import (
@@ -19,7 +18,7 @@ from swarmbus.dispatcher.core.health.context import (
     report_finding,
 )
 from swarmbus.dispatcher.core.health.firewalls import find_firewall_issues
-from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
+from swarmbus.dispatcher.core.health.health_part import HealthPart, get_system_task_health
 from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnose_overrunning_job
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
@@ -62,16 +61,16 @@ from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 
 
 def find_service_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
-    view, about, rules = context.view, f"service {service.name}", get_system_task_rules(service)
-    yield from rules.find_issues(context, service)
+    view, about, checks = context.view, f"service {service.name}", get_system_task_health(service)
+    yield from checks.find_issues(context, service)
     if service.spec.task.copies is not None or is_one_off(service.spec):
         return  # The command that started a move, a restore, or ``swarmctl run`` reports on its task.
     for finding in why_write_rejected(view, service, context.rejections):
         if finding.needs_user:
             yield report_finding("service", service, BAD, finding)
     problems = list_volume_problems(context, service)
-    if rules.find_outage(view, service) is not None:
-        unserved = rules.report_outage(context, service)
+    if checks.find_outage(view, service) is not None:
+        unserved = checks.report_outage(context, service)
     else:
         unserved = find_unserved_issue(context, service, problems)
     if unserved is not None and unserved.task and not unserved.caused_by:
@@ -80,7 +79,7 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     yield from filter(None, (unserved,))
     updates = list(find_update_issues(context, service))
     yield from updates
-    for part in load_parts(RulesPart):
+    for part in load_parts(HealthPart):
         yield from part.find_outage_issues(context, service)
         if not updates and not unserved:
             yield from part.find_service_issues(context, service)
@@ -142,7 +141,7 @@ def _find_second_server_issue(context: IssueContext, service: Service) -> Iterat
 def diagnose_service(view: PlannerView, service: Service, placements: PlacementAnalyzer, now: float) -> Iterator[Issue]:
     name = f"service {service.name}"
     yield from diagnose_update(view, service, name, placements)
-    yield from get_system_task_rules(service).diagnose(view, service)
+    yield from get_system_task_health(service).diagnose(view, service)
     yield from diagnose_cron_schedule(view, service, name, now)
     yield from why_no_eligible_node(view, service, name, placements)
     yield from diagnose_mixed_images(view, service, name)

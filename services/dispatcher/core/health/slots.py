@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import (
     format_full_task_name,
 )
-from swarmbus.dispatcher.core.base.stack_history import get_stack_history
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.health.context import (
     STARTUP_OVERDUE_S,
@@ -28,6 +27,7 @@ from swarmbus.dispatcher.core.health.context import (
     get_service_issue_key,
     is_node_down,
 )
+from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.nodes import find_condition_issue
 from swarmbus.dispatcher.core.health.remedies import (
     format_logs_command,
@@ -63,6 +63,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     may_restart,
     restart_delay,
 )
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.objects import Service, Task
@@ -229,7 +230,7 @@ def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[T
             and not (is_job(service.spec) and any(task.status.state is TaskState.COMPLETE for task in tasks))
             and is_slot_eligible(view, service, key)
             and not may_restart(view, tasks[-1], tasks, context.now)
-            and not get_stack_history().was_job_rolled_back(context, service)
+            and not any(part.was_job_rolled_back(context, service) for part in load_parts(HealthPart))
         ):
             yield tasks[-1]
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
+from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
 from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult, has_status_command
 from swarmbus.kit.features import load_parts
@@ -57,7 +57,7 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
         text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume, where it is lost"
         since = min(task.meta.created_at for task, _ in results)
         remedy = format_database_remedy(service.spec, paths)
-        for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(RulesPart))):
+        for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(HealthPart))):
             remedy = f"{advice}; to use SQLite instead, {remedy}"
         yield build_service_issue("service", service, WARN, text, "unsaved-database", since=since, remedy=remedy)
 

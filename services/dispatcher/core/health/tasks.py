@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_full_task_name
-from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
+from swarmbus.dispatcher.core.health.health_part import get_system_task_health
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.remedies import (
     JOB_REMEDY,
@@ -86,7 +86,10 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
         return replace(found, volume=held.volume, is_idle=True, needs_user=held.needs_user)
     if state is TaskState.NEW:
         return _diagnose_new_task(view, service, task)
-    if state is TaskState.PENDING and (outage := get_system_task_rules(service).find_outage(view, service)) is not None:
+    if (
+        state is TaskState.PENDING
+        and (outage := get_system_task_health(service).find_outage(view, service)) is not None
+    ):
         found = _build_task_finding(view, task, outage.waits_for, since=outage.since, remedy=outage.remedy)
         return replace(found, is_idle=True, needs_user=outage.needs_user)
     if state is TaskState.PENDING:

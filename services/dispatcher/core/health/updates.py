@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.stack_history import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.health.canary import find_canary_stall, format_canary_commands
 from swarmbus.dispatcher.core.health.context import (
     IssueContext,

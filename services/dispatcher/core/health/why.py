@@ -12,13 +12,13 @@ from itertools import islice
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node, find_service, find_task, format_full_task_name
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.dispatcher.core.base.stack_history import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.health.autoscaling import explain_scaling, find_scaling_problems
 from swarmbus.dispatcher.core.health.canary import explain_canary, find_canary_stall
 from swarmbus.dispatcher.core.health.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.firewalls import explain_limited_ports
+from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.listing import list_issues, list_object_issues
 from swarmbus.dispatcher.core.health.nodes import diagnose_node
 from swarmbus.dispatcher.core.health.ports import (
@@ -116,7 +116,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
             *explain_canary(view, obj, context.canaries, now),
             *explain_scaling(view, obj, context.autoscaler, now),
             *explain_limited_ports(context, obj),
-            *(note for part in load_parts(RulesPart) for note in part.describe_service(context, obj)),
+            *(note for part in load_parts(HealthPart) for note in part.describe_service(context, obj)),
         )
     return replace(reply, findings=tuple(findings[:FINDINGS_MAX]), notes=notes, issues=issues)
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache
+from typing import ClassVar
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.kit.features import load_parts
+from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
@@ -35,10 +35,6 @@ class VolumeOwner(Struct, frozen=True, kw_only=True):
     """Whether other running tasks have the current data, so that an old copy of this volume is of no use."""
 
 
-def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
-    return next(filter(None, (part.find_volume_owner(view, key) for part in load_parts(RulesPart))), None)
-
-
 class VolumeProtection:
     """The state of the backups. At most one feature provides it, and the defaults describe a cluster without any."""
 
@@ -61,8 +57,24 @@ class VolumeProtection:
         return ()
 
 
+class VolumeProtectionPart(FeaturePart, frozen=True, kw_only=True):
+    """The part of a feature that backs up or recovers local volumes."""
+
+    MODULE: ClassVar[str] = "volume_protection"
+
+    volume_protection: VolumeProtection | None = None
+    find_volume_owner: Callable[[StoreView, VolumeKey], VolumeOwner | None] = lambda view, key: None
+    """Returns how a local volume is recovered, if it belongs to one of the feature's objects."""
+
+
+def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
+    return next(filter(None, (part.find_volume_owner(view, key) for part in load_parts(VolumeProtectionPart))), None)
+
+
 @cache
 def get_volume_protection() -> VolumeProtection:
-    provided = [part.volume_protection for part in load_parts(RulesPart) if part.volume_protection is not None]
+    provided = [
+        part.volume_protection for part in load_parts(VolumeProtectionPart) if part.volume_protection is not None
+    ]
     assert len(provided) <= 1, "at most one feature protects volumes"
     return provided[0] if provided else VolumeProtection()

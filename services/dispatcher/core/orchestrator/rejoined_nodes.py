@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.health.health_part import get_system_task_rules
+from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     UNKNOWN_NODE,
     build_unknown_node,

@@ -21,6 +21,7 @@ from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType
 from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.base.results import RequestResult, check_version
 from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config
@@ -29,11 +30,7 @@ from swarmbus.dispatcher.core.permissions.images import authorize_store_command,
 from swarmbus.dispatcher.core.permissions.logins import with_stored_login
 from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
-from swarmbus.dispatcher.core.permissions.reserved_labels import (
-    LabeledObjectType,
-    get_label_denial_reason,
-    service_label_denial,
-)
+from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from functools import cached_property
 
-from swarmbus.dispatcher.core.base.stack_history import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import read_reserved_ports
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.model.cluster_specs import ClusterSpec

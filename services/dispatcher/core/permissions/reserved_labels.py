@@ -13,13 +13,11 @@ Invariants:
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from enum import StrEnum
+from collections.abc import Mapping
 from functools import cache
 from typing import Final
 
-from msgspec import Struct
-
+from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType, LabelPermissions
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId
@@ -49,27 +47,6 @@ from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 PREFIX: Final = "swarmbus."
 _VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
-
-
-class LabeledObjectType(StrEnum):
-    """The type of object that has a label."""
-
-    SERVICE = "service"
-    CONTAINER = "container"
-    MOUNT = "mount"
-    SECRET = "secret"
-    CONFIG = "config"
-    NETWORK = "network"
-
-
-class LabelPermissions(Struct, frozen=True, kw_only=True):
-    """An operator's permissions for a label. By default, there are none."""
-
-    set_on: tuple[LabeledObjectType, ...] = ()
-    """The types of object on which an operator may set the label."""
-    is_valid: Callable[[LabeledObjectType, Annotations], bool] = lambda target, annotations: True
-    """Returns whether the object has the label in the form that a deployment writes."""
-    removable: bool = False
 
 
 def parse_stack_expiry(annotations: Annotations) -> stack_expiry.StackEnd | None:

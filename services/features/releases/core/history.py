@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from functools import partial
 
 from swarmbus.dispatcher.core.base.stack_history import RemovedService, StackHistory
-from swarmbus.dispatcher.core.health.context import IssueContext
-from swarmbus.features.releases.core.issues import was_job_rolled_back
 from swarmbus.features.releases.core.remedies import find_rollback_command, list_active_releases, list_stack_releases
 from swarmbus.features.releases.records import ReleaseRecord, ReleaseState, decode_releases, is_active_release
 from swarmbus.kit.model.objects import Service, get_stack_name
@@ -51,9 +49,6 @@ class ReleaseHistory(StackHistory):
 
     def format_rollback_command(self, view: StoreView, service: Service) -> str | None:
         return find_rollback_command(view, service)
-
-    def was_job_rolled_back(self, context: IssueContext, service: Service) -> bool:
-        return was_job_rolled_back(context, service)
 
 
 def _are_newer_secrets_trusted(view: StoreView, record: ReleaseRecord, removed: ServiceSpec) -> bool:

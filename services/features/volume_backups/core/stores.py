@@ -114,3 +114,9 @@ def find_backup_store_outage(view: StoreView, service: Service) -> Outage | None
     if not isinstance(store, BackupStore):
         return None
     return find_store_node_outage(view, service, store, next(iter(list_volumes_in_store(view, service, store)), ""))
+
+
+def get_backup_store(service: Service) -> BackupStore:
+    store = classify_system_task(service.spec)
+    assert isinstance(store, BackupStore), "the rules are selected by kind"
+    return store

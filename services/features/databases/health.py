@@ -1,0 +1,17 @@
+"""Adds the issues of databases, and their notes for ``swarmctl why``, to the dispatcher."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmbus.dispatcher.core.health.health_part import HealthPart
+from swarmbus.features.databases.core.detached import suggest_detached_database
+from swarmbus.features.databases.core.issues import find_database_issues, find_outage_issues
+from swarmbus.features.databases.core.member_issues import describe_database
+
+PART: Final = HealthPart(
+    find_service_issues=find_database_issues,
+    find_outage_issues=find_outage_issues,
+    describe_service=describe_database,
+    suggest_database=suggest_detached_database,
+)
