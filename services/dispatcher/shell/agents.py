@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import Protocol
 
 from swarmbus.dispatcher.core.base.pacing import LARGE_CLUSTER_NODES, MESSAGES_PER_S
-from swarmbus.dispatcher.core.control.registry_logins import list_login_tasks
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.local_volumes.affinity import is_pinning_setting_changed
 from swarmbus.dispatcher.core.local_volumes.bind_directories import DIRECTORIES
 from swarmbus.dispatcher.core.metrics.metric_commands import choose_metric_commands
+from swarmbus.dispatcher.core.permissions.image_logins import list_login_tasks
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.routing.addresses import address_of_node
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder

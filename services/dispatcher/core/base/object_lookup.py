@@ -37,6 +37,7 @@ Longer references are rejected early, because comparing them with every name wou
 
 ObjectT = TypeVar("ObjectT", Node, Service, Task, Secret, Config, Network, Volume, Extension, Resource)
 NamedT = TypeVar("NamedT", Service, Secret, Config, Network, Volume, Extension, Resource)
+VersionedT = TypeVar("VersionedT", Secret, Config)
 KeyT = TypeVar("KeyT", bound=str)
 
 
@@ -61,6 +62,12 @@ def find_by_id_or_name(
     check_reference_length(object_type, ref)
     found = objects.get(cast("KeyT", ref)) or find_by_name(objects.values() if current is None else current, ref)
     return found if found is not None else _find_by_id_prefix(object_type, objects, ref, lambda each: each.name)
+
+
+def find_version(object_type: str, versions: Mapping[KeyT, VersionedT], ref: str) -> VersionedT:
+    """Return a secret or config by ID, name (the current version), or ID prefix."""
+    current = (each for each in versions.values() if each.superseded_by is None)
+    return find_by_id_or_name(object_type, versions, ref, current)
 
 
 def format_node_reference(view: StoreView, node_id: NodeId) -> str:

@@ -11,7 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.base.object_lookup import find_version, format_name_list
 from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
@@ -212,11 +212,7 @@ def list_versions(view: StoreView, kind: SecretOrConfigKind[PayloadT], payload: 
 
 
 def find_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT], ref: str) -> PayloadT:
-    """Return a secret or config by ID, name (the current version), or ID prefix."""
-    objects = kind.all(view)
-    return find_by_id_or_name(
-        kind.noun, objects, ref, (each for each in objects.values() if each.superseded_by is None)
-    )
+    return find_version(kind.noun, kind.all(view), ref)
 
 
 def _switch_service(

@@ -36,8 +36,8 @@ from swarmbus.dispatcher.core.health.updates import (
 from swarmbus.dispatcher.core.health.volume_issues import find_volume_issues
 from swarmbus.dispatcher.core.local_volumes.problems import diagnose_service_volumes
 from swarmbus.dispatcher.core.local_volumes.writers import find_server, list_conflicts
-from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
     IDLE_REASON,

@@ -45,10 +45,10 @@ from swarmbus.dispatcher.core.health.tasks import (
 )
 from swarmbus.dispatcher.core.health.volume_issues import find_volume_node_key
 from swarmbus.dispatcher.core.local_volumes.affinity import is_waiting_for_pinned_node
-from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.routing.routes import find_unrouted_port
 from swarmbus.dispatcher.core.tasks.dependencies import list_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_slot_eligible
 from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,

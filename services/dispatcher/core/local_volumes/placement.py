@@ -1,4 +1,4 @@
-"""The placement that a new task's local volumes require, which the allocator applies."""
+"""The placement that a new task's local volumes require, which the allocator and the scheduler apply."""
 
 from __future__ import annotations
 
@@ -7,11 +7,17 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
 )
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
+    get_slot_key,
     is_node_up,
 )
+from swarmbus.dispatcher.core.tasks.lifecycle import (
+    BACKED_UP_REASON_SUFFIX,
+    find_predecessor,
+)
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.specs import VolumeCopy
+from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.value import Value
 
 
@@ -54,3 +60,15 @@ def get_move_task_placement(
             waits_for="" if is_available else describe_volume_wait_reason(view, volumes),
         )
     return VolumePlacement(waits_for=f"volume {copied.name}, which is not pinned to any node")
+
+
+def is_backup_on_paused_node(view: PlannerView, task: Task) -> bool:
+    """Return whether a task backs up a paused node's volume, or replaces the task that such a backup stopped."""
+    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    if node is None or node.spec.availability is not Availability.PAUSE or node.status.state is not NodeState.READY:
+        return False
+    template = view.spec(task.service_id, task.spec_version)
+    if template is not None and template.task.copies is not None:
+        return template.task.copies.is_backup
+    last = find_predecessor(view.get_slot_tasks(task.service_id, get_slot_key(task)), task)
+    return last is not None and last.node_id == node.id and last.reason.endswith(BACKED_UP_REASON_SUFFIX)

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
-from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     UNKNOWN_NODE,
     describe_copy_choice,
@@ -39,8 +38,8 @@ from swarmbus.dispatcher.core.local_volumes.duplicates import (
 )
 from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import is_late_copy, iter_tasks_on_other_copies
-from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_global,
     is_task_active,
@@ -70,29 +69,20 @@ class VolumeWaitReason(Struct, frozen=True):
     needs_user: bool = False
 
 
-def diagnose_volume_wait(
-    view: PlannerView, service: Service, task: Task, placements: PlacementAnalyzer
-) -> VolumeWaitReason | None:
+def diagnose_volume_wait(view: PlannerView, service: Service, task: Task) -> VolumeWaitReason | None:
     """Return the volume problem that blocks a task, or None if there is none."""
-    volumes = _get_task_pinned_volumes(view, service, task)
+    volumes = find_task_pinned_volumes(view, service, task)
     unpinned = _diagnose_unpinned_volumes(view, service, task)
     if unpinned is not None or not volumes:
         return unpinned
-    pinned, name = volumes[0], get_node_name(view, volumes[0].node_id)
+    pinned = volumes[0]
     problem = describe_volume_wait_reason(view, volumes)
     if problem:
         since = _node_down_since(view, pinned)
         return VolumeWaitReason(
             problem, _suggest_volume_fix(view, service.name, volumes), pinned.name, since, needs_user=not since
         )
-    if task.status.state is not TaskState.PENDING or task.node_id != pinned.node_id:
-        return None
-    placement = placements.of(task)
-    if placement is None or placement.nearest is None:
-        return None
-    lacks = "; ".join(placement.nearest.lacks)
-    remedy = next((rejection.remedy for rejection in placement.rejections), "")
-    return VolumeWaitReason(f"node {name}, which has its volume {pinned.name}: {lacks}", remedy, pinned.name)
+    return None
 
 
 def tasks_waiting_for_node(view: StoreView, node_id: NodeId) -> Iterator[Task]:
@@ -100,7 +90,7 @@ def tasks_waiting_for_node(view: StoreView, node_id: NodeId) -> Iterator[Task]:
     if not any(volume.kept and volume.node_id == node_id for volume in view.local_volumes.values()):
         return
     for service, task in _tasks_with_mounts(view):
-        if any(volume.node_id == node_id for volume in _get_task_pinned_volumes(view, service, task)):
+        if any(volume.node_id == node_id for volume in find_task_pinned_volumes(view, service, task)):
             yield task
 
 
@@ -123,7 +113,7 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
     for service, task in _tasks_with_mounts(view):
         node = None if task.node_id is None else view.nodes.get(task.node_id)
         if task.status.state is TaskState.NEW or (task.node_id is not None and not can_node_keep_tasks(node)):
-            volumes = _get_task_pinned_volumes(view, service, task)
+            volumes = find_task_pinned_volumes(view, service, task)
             problem = describe_volume_wait_reason(view, volumes) if volumes else ""
             if problem:
                 found.setdefault((service.id, problem), (service, volumes, []))[2].append(f"{service.name}.{task.slot}")
@@ -231,7 +221,7 @@ def _node_down_since(view: StoreView, volume: LocalVolume) -> float:
     return node.status.since if node and node.status.state is NodeState.DOWN and node.backed_up_at is None else 0.0
 
 
-def _get_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> list[LocalVolume]:
+def find_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> list[LocalVolume]:
     template = view.spec(task.service_id, task.spec_version)
     return [] if template is None or not task.slot else find_slot_pinned_volumes(view, service, task.slot, template)
 

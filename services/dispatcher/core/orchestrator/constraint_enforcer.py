@@ -17,7 +17,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmbus.dispatcher.core.local_volumes.affinity import find_slot_pinned_volumes
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.scheduler.node_index.index import is_node_schedulable, reservable_resources
+from swarmbus.dispatcher.core.scheduler.node_index.index import reservable_resources
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_schedulable
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     NewId,
     is_global,

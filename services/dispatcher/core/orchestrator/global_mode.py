@@ -19,33 +19,21 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     ReconcilePlan,
     SlotKey,
-    can_node_keep_tasks,
     is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.scheduler.node_index.index import is_node_schedulable
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.specs import Global, GlobalJob
+from swarmbus.kit.model.specs import Global
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.constraints import Constraint, parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _placement_attributes = attrgetter("spec", "description", "role", "status.state", "status.addr")
-
-
-def is_slot_eligible(view: PlannerView, service: Service, slot: SlotKey) -> bool:
-    """Return whether a service can have a task in a slot. For a global service, the slot's node must be eligible."""
-    if not isinstance(service.spec.mode, Global | GlobalJob):
-        return True
-    slot_node = view.nodes.get(NodeId(str(slot)))
-    constraints = parse_constraints(service.spec.task.placement.constraints)
-    return (
-        slot_node is not None and can_node_keep_tasks(slot_node) and satisfies_all_constraints(slot_node, constraints)
-    )
 
 
 class FilteredServiceLoop:
@@ -171,11 +159,6 @@ def _find_duplicate_tasks(slot: Mapping[TaskId, Task]) -> Iterable[Task]:
     for tasks in by_version.values():
         best = max(tasks, key=lambda task: (not task.status.state.terminal, task.status.state, -task.meta.created_at))
         yield from (task for task in tasks if task is not best)
-
-
-def is_node_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
-    """Return whether a node gets a task of a global service with these constraints."""
-    return is_node_schedulable(node) and satisfies_all_constraints(node, constraints)
 
 
 def affects_placement(event: ObjectChangeEvent) -> bool:

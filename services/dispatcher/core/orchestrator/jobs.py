@@ -17,9 +17,10 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop, is_node_eligible
+from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     FUTURE_TOLERANCE_S,
     NewId,

@@ -26,7 +26,6 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, starts_first
-from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.lease_order import find_replaceable_slots
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CrashVerdict
 from swarmbus.dispatcher.core.orchestrator.staged_tasks import cancel_staged_tasks, plan_staged_tasks
@@ -46,6 +45,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_
 from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks.dependencies import list_unmet_dependencies
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     STAGED,

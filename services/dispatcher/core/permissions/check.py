@@ -22,9 +22,8 @@ from typing import TypeVar, cast
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType
-from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
+from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task, find_version
 from swarmbus.dispatcher.core.base.results import RequestResult, check_version
-from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config
 from swarmbus.dispatcher.core.permissions import dropped_grants
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
 from swarmbus.dispatcher.core.permissions.logins import with_stored_login
@@ -32,7 +31,6 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
-from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
@@ -119,7 +117,7 @@ class PermissionCheck:
         elif isinstance(request, CreateNetworkRequest):
             self.check_change(None, Network(id=NetworkId(""), spec=request.spec))
         elif isinstance(request, UpdateSecretRequest):  # The handler's error would confirm a guess of the value.
-            secret = find_secret_or_config(state, SECRETS, request.secret_id)
+            secret = find_version("secret", state.secrets, request.secret_id)
             self.check_change(secret, secret)
         result = handler()
         records: dict[str, Object] = {}

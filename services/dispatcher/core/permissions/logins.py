@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service
 from swarmbus.dispatcher.core.base.rules_part import get_stack_history
-from swarmbus.dispatcher.core.control.registry_logins import find_image_logins, iter_logins
+from swarmbus.dispatcher.core.permissions.image_logins import find_image_logins, iter_logins
 from swarmbus.dispatcher.core.permissions.images import find_foreign_images
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import list_reserved_nodes
 from swarmbus.dispatcher.core.local_volumes.bind_directories import DIRECTORIES, list_task_directories
+from swarmbus.dispatcher.core.local_volumes.placement import is_backup_on_paused_node
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     IndependentTaskWrites,
     Key,
     PlannerView,
-    get_slot_key,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
@@ -31,16 +31,14 @@ from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.tasks.lifecycle import (
-    BACKED_UP_REASON_SUFFIX,
     IDLE_REASON,
     PENDING,
-    find_predecessor,
     is_task_active,
 )
 from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state as wanted_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
-from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 
@@ -105,7 +103,7 @@ class SchedulingPass:
     def _schedule_preassigned_group(self, group: SchedulingGroup, pairs: list[tuple[TaskId, NodeId]]) -> Slices[None]:
         paused = _to_bits(
             self._scheduler,
-            (node for task, node in pairs if _is_backup_on_paused_node(self._view, self._view.tasks[task])),
+            (node for task, node in pairs if is_backup_on_paused_node(self._view, self._view.tasks[task])),
         )
         for task_id, placement in self._scheduler.reservations.reserve_preassigned_nodes(group, pairs, paused):
             yield
@@ -293,18 +291,6 @@ def place_near_directories(
 def _to_bits(scheduler: SchedulerState, nodes: Iterable[NodeId]) -> Bits:
     row_of = scheduler.fleet.row_of
     return sum(1 << row_of[node] for node in set(nodes) if node in row_of)
-
-
-def _is_backup_on_paused_node(view: PlannerView, task: Task) -> bool:
-    """Return whether a task backs up a paused node's volume, or replaces the task that such a backup stopped."""
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if node is None or node.spec.availability is not Availability.PAUSE or node.status.state is not NodeState.READY:
-        return False
-    template = view.spec(task.service_id, task.spec_version)
-    if template is not None and template.task.copies is not None:
-        return template.task.copies.is_backup
-    last = find_predecessor(view.get_slot_tasks(task.service_id, get_slot_key(task)), task)
-    return last is not None and last.node_id == node.id and last.reason.endswith(BACKED_UP_REASON_SUFFIX)
 
 
 def _find_node_before_sleep(view: PlannerView, service_id: ServiceId) -> NodeId | None:

@@ -22,15 +22,14 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.registry_logins import find_task_logins
-from swarmbus.dispatcher.core.local_volumes import affinity as volume_affinity
+from swarmbus.dispatcher.core.local_volumes.assignments import list_pinned_volumes, list_required_volumes
 from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
+from swarmbus.dispatcher.core.permissions.image_logins import find_task_logins
 from swarmbus.dispatcher.core.permissions.operator_volumes import list_isolated_volumes
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
-from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
-from swarmbus.kit.model.objects import Config, Network, Secret, Service, SpecVersion, Task, Volume
+from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task, Volume
 from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
@@ -333,7 +332,7 @@ def _has_task_changed(sent: _SentTaskState, new: Task) -> bool:
 
 def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) -> AssignedTask:
     service = view.services.get(task.service_id)
-    required = () if spec is None else _list_required_volumes(view, task, spec)
+    required = () if spec is None else list_required_volumes(view, task, spec)
     return AssignedTask(
         task=task,
         stop_grace_period_s=_get_stop_grace_period_s(view, task),
@@ -342,7 +341,7 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         and service.spec.annotations.labels.get(STACK_LABEL) != spec.annotations.labels.get(STACK_LABEL),
         pinned_volumes=()
         if service is None or spec is None
-        else _list_pinned_volumes(view, service, task, spec, required),
+        else list_pinned_volumes(view, service, task, spec, required),
         required_volumes=required,
         isolated_volumes=() if spec is None else list_isolated_volumes(view, spec),
         required_directories={
@@ -352,34 +351,6 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         },
         login_ids=tuple(each.id for each in find_task_logins(view, task, spec)),
     )
-
-
-def _list_pinned_volumes(
-    view: StoreView, service: Service, task: Task, spec: SpecVersion, required: tuple[str, ...]
-) -> tuple[str, ...]:
-    """Return the volumes that are pinned for a task's slot or to its node, or are about to be."""
-    if not spec.task.container.mounts:
-        return ()
-    pinned = {each.name for each in volume_affinity.find_slot_pinned_volumes(view, service, task.slot, spec)}
-    pinned.update(required)
-    return tuple(
-        each.key.name
-        for each in list_slot_volume_mounts(spec, service.id, task.slot)
-        if volume_affinity.get_volume_pin_setting(service.spec, each) is not False
-        if each.key.name in pinned or not volume_affinity.is_volume_unpinned(view, service.spec, each)
-    )
-
-
-def _list_required_volumes(view: StoreView, task: Task, spec: SpecVersion) -> tuple[str, ...]:
-    """Return the volumes that a task must not create, because an empty one would pass for the pinned data.
-
-    This includes tasks that don't follow the pin, such as those of a global service.
-    """
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if node is None or not spec.task.container.mounts or not volume_affinity.is_pinning_enabled(view):
-        return ()
-    volumes = (view.find_pinned_volume(each.key) for each in volume_affinity.iter_local_volume_mounts(task, spec, node))
-    return tuple(each.name for each in volumes if each and each.node_id == node.id and each.held.made_at)
 
 
 def _get_stop_grace_period_s(view: StoreView, task: Task) -> float:

@@ -11,13 +11,14 @@ from typing import cast
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, group_indexes_by_value, join_block_bitsets
-from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex, is_node_schedulable
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import (
     Attribute,
     attribute_fingerprint,
     iter_node_attributes,
 )
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, MEMORY
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_schedulable
 from swarmbus.kit.model.objects import Node
 
 

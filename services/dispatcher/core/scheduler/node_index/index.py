@@ -38,23 +38,15 @@ from swarmbus.dispatcher.core.scheduler.node_index.sharded_table import ShardedT
 from swarmbus.dispatcher.core.scheduler.node_index.task_counts import Path, ServiceTaskCounts
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, GENERIC, MEMORY, HostPort, SchedulingGroup
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import ClusterVolumeIndex
+from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_schedulable
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import Resources
-from swarmbus.kit.model.states import Availability, NodeState
 
 _BLOCK = 64
 """Rows are allocated in shuffled blocks of this size, so that ties don't follow the order in which nodes joined."""
 LOAD_STEPS = 64
 """The number of levels into which a node's load is divided. The load is the utilization of its most used resource."""
-
-
-_READY, _ACTIVE = NodeState.READY, Availability.ACTIVE
-"""These enum members are cached because an enum lookup costs more than all other per-node checks combined."""
-
-
-def is_node_schedulable(node: Node) -> bool:
-    return node.status.state is _READY and node.spec.availability is _ACTIVE
 
 
 class NodeIndex:

@@ -1,0 +1,37 @@
+"""Determines whether a node can receive a service's tasks, regardless of its capacity."""
+
+from __future__ import annotations
+
+from swarmbus.dispatcher.core.planning.control_loop import (
+    PlannerView,
+    SlotKey,
+    can_node_keep_tasks,
+)
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.specs import Global, GlobalJob
+from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.workloads.constraints import Constraint, parse_constraints, satisfies_all_constraints
+
+_READY, _ACTIVE = NodeState.READY, Availability.ACTIVE
+"""These enum members are cached because an enum lookup costs more than all other per-node checks combined."""
+
+
+def is_node_schedulable(node: Node) -> bool:
+    return node.status.state is _READY and node.spec.availability is _ACTIVE
+
+
+def is_node_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
+    """Return whether a node gets a task of a global service with these constraints."""
+    return is_node_schedulable(node) and satisfies_all_constraints(node, constraints)
+
+
+def is_slot_eligible(view: PlannerView, service: Service, slot: SlotKey) -> bool:
+    """Return whether a service can have a task in a slot. For a global service, the slot's node must be eligible."""
+    if not isinstance(service.spec.mode, Global | GlobalJob):
+        return True
+    slot_node = view.nodes.get(NodeId(str(slot)))
+    constraints = parse_constraints(service.spec.task.placement.constraints)
+    return (
+        slot_node is not None and can_node_keep_tasks(slot_node) and satisfies_all_constraints(slot_node, constraints)
+    )
