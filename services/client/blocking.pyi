@@ -1,6 +1,6 @@
 """Rendered from the async client: `make docs` rewrites it."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
@@ -16,6 +16,7 @@ from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat
 from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.bus.api import Bus
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import (
     control,
     deployments,
@@ -106,6 +107,7 @@ class BlockingExecSession:
     def outputs(self) -> Iterator[ExecOutput]: ...
     def write(self, data: bytes) -> None: ...
     def close_input(self) -> None: ...
+    def send_all(self, source: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> SwarmError | None: ...
     def resize(self, rows: int, columns: int) -> None: ...
 
 class BlockingExec:

@@ -9,8 +9,8 @@ caller must open a new session.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.kit.deprecation import old_names
@@ -88,6 +88,24 @@ class ExecSession:
         """Close the task's input."""
         await self._send_input(ended=True)
 
+    async def send_all(self, source: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> SwarmError | None:
+        """Send all of ``source``, one chunk at a time, and close the input. An iterable is read in a thread.
+
+        If the session stops accepting input, this returns the error, and the output reports the outcome. An error of
+        ``source`` is raised and leaves the input open, so that partial data never looks complete.
+        """
+        async with aclosing(_read_chunks(source)) as chunks:
+            async for chunk in chunks:
+                try:
+                    await self.write(chunk)
+                except SwarmError as error:
+                    return error
+        try:
+            await self.close_input()
+        except SwarmError as error:
+            return error
+        return None
+
     async def resize(self, rows: int, columns: int) -> None:
         """Set the size of the task's terminal."""
         await self._send_input(size=TerminalSize(rows=rows, columns=columns))
@@ -139,7 +157,7 @@ class Exec:
         act = messages.RunCommand(argv=tuple(argv), input=bool(data))
         async with self.open(task_id, act) as session, TaskOwner("input") as owner:
             if data:
-                owner.spawn("feed", _write_and_close_input(session, data))
+                owner.spawn("feed", session.send_all(data))
             async for chunk in session.output():
                 captured[chunk.stream.value] += chunk.data
             return session.exit_code, bytes(captured["stdout"]), bytes(captured["stderr"])
@@ -152,9 +170,13 @@ class Exec:
                     yield output.measured
 
 
-async def _write_and_close_input(session: ExecSession, data: bytes) -> None:
-    try:
-        await session.write(data)
-        await session.close_input()
-    except SwarmError:
-        return  # The output stream reports that the command has exited, or that its input was lost.
+async def _read_chunks(source: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> AsyncGenerator[bytes, None]:
+    if isinstance(source, bytes | bytearray | memoryview):
+        yield source
+    elif isinstance(source, AsyncIterable):
+        async for chunk in source:
+            yield chunk
+    else:
+        chunks = iter(source)
+        while (data := await asyncio.to_thread(next, chunks, None)) is not None:
+            yield data

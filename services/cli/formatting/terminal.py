@@ -94,20 +94,26 @@ def _read_stdin() -> bytes | OSError:
 
 async def _forward_stdin(session: ExecSession, *, detachable: bool) -> bool:
     """Send standard input to the task. Returns True if the user detaches."""
-    keys = _DetachKeyFilter() if detachable else None
     try:
-        async for data in read_input_chunks():
-            passed, detach = (data, False) if keys is None else keys.filter(data)
-            if passed:
-                await session.write(passed)
-            if detach:
-                return True
-        await session.close_input()
-    except SwarmError:
-        return False  # The output stream reports that the command has exited, or that its input was lost.
-    except OSError as error:  # Closing the input instead would pass a part of the data off as all of it.
+        await session.send_all(_read_until_detached() if detachable else read_input_chunks())
+    except _Detached:
+        return True
+    except OSError as error:
         raise FailedPrecondition(f"cannot read standard input: {error.strerror or error}") from error
     return False
+
+
+class _Detached(Exception):
+    """The user pressed the detach keys. The task's input stays open."""
+
+
+async def _read_until_detached() -> AsyncGenerator[bytes, None]:
+    keys = _DetachKeyFilter()
+    async for data in read_input_chunks():
+        passed, detach = keys.filter(data)
+        yield passed
+        if detach:
+            raise _Detached
 
 
 class _DetachKeyFilter:

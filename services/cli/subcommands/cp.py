@@ -18,7 +18,6 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client.task_exec import ExecSession
-from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import ReadFiles, WriteFiles
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import LogStream
@@ -88,11 +87,7 @@ async def _copy_to_task(context: Context, source: str, task: TaskId, path: str) 
         draining = owner.spawn("hear", tar_output.collect_stderr(session))
         async with aclosing(chunks):
             try:
-                async for data in chunks:
-                    await session.write(data)
-                await session.close_input()
-            except SwarmError:
-                await draining  # tar stopped reading. Collect its error output, which has the reason.
+                await session.send_all(chunks)  # If tar stops reading, its error output has the reason.
             except OSError as error:
                 context.output.print_error(f"cannot read {error.filename or source}: {error.strerror or error}")
                 return CommandExitCode.FAILED

@@ -429,12 +429,10 @@ def _iter_compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterato
 
 async def _send_chunks(chunks: Iterator[bytes], session: ExecSession) -> OSError | None:
     """Send an archive, and return the error if it can't be read. The store then rejects the truncated stream."""
-    failure = None
-    with suppress(SwarmError):  # The output stream gives the reason.
-        try:
-            while (data := await asyncio.to_thread(next, chunks, None)) is not None:
-                await session.write(data)
-        except OSError as error:
-            failure = error
-        await session.close_input()
-    return failure
+    try:
+        await session.send_all(chunks)
+    except OSError as error:
+        with suppress(SwarmError):  # The output stream gives the reason.
+            await session.close_input()
+        return error
+    return None

@@ -6,6 +6,7 @@ ticket is a random value that opens one terminal, and it expires quickly.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import msgspec
@@ -102,21 +103,20 @@ class TerminalHandlers:
     async def _run_shell(self, terminal: web.WebSocketResponse, task: TaskId) -> int | None:
         command = RunCommand(argv=SHELL, env=ENVIRONMENT, terminal=True, input=True)
         async with self._context.client.exec.open(task, command) as session, TaskOwner("terminal") as owner:
-            owner.spawn("typed", _forward_input(terminal, session))
+            owner.spawn("typed", session.send_all(_read_keyboard_input(terminal, session)))
             async for chunk in session.output():
                 await terminal.send_bytes(chunk.data)
             return session.exit_code
 
 
-async def _forward_input(terminal: web.WebSocketResponse, session: ExecSession) -> None:
-    """Forward keyboard input to the shell. When the browser disconnects, the shell receives end of input."""
+async def _read_keyboard_input(terminal: web.WebSocketResponse, session: ExecSession) -> AsyncIterator[bytes]:
+    """Yield keyboard input until the browser disconnects, and apply changes of the terminal's size."""
     # Ignore the error from a closed session, because the session's output stream reports the cause.
     with suppress(SwarmError):
         async for message in terminal:
             if message.type is WSMsgType.BINARY:
-                await session.write(message.data)
+                yield message.data
             elif message.type is WSMsgType.TEXT:
                 with suppress(msgspec.DecodeError):
                     size = msgspec.json.decode(message.data, type=TerminalResizeMessage)
                     await session.resize(*(min(max(1, side), SIDE_MAX) for side in (size.rows, size.columns)))
-        await session.close_input()

@@ -83,6 +83,48 @@ def test_no_input_is_sent_after_lost_input():
     assert run(write_twice(Cat(Unavailable("no reply")))) == b""
 
 
+async def send_all(cat, source):
+    async with Exec(cat).open("task", RunCommand(argv=("cat",), input=True)) as session:
+        return await session.send_all(source)
+
+
+async def stream(chunks):
+    for chunk in chunks:
+        yield chunk
+
+
+@pytest.mark.parametrize("convert", [b"".join, bytearray().join, list, stream], ids=["bytes", "array", "list", "async"])
+def test_send_all_closes_input_only_after_last_chunk(convert):
+    assert run(send_all(cat := Cat(), convert([b"a", b"", b"b"]))) is None
+    assert (cat.data, cat.is_input_closed) == (b"ab", True)
+
+
+def test_send_all_stops_reading_when_session_is_closed():
+    chunks, error = iter([b"a", b"b"]), NotFound("closed")
+    assert run(send_all(Cat(error), chunks)) is error
+    assert list(chunks) == [b"b"]
+
+
+def test_send_all_leaves_input_open_when_source_fails():
+    async def read_dump():
+        yield b"half"
+        raise NotFound("the source task is gone")
+
+    with pytest.raises(NotFound, match="source task"):
+        run(send_all(cat := Cat(), read_dump()))
+    assert (cat.data, cat.is_input_closed) == (b"half", False)
+
+
+def test_detaching_leaves_input_open(monkeypatch):
+    async def attach(cat):
+        async with Exec(cat).open("task", RunCommand(argv=("cat",), input=True)) as session:
+            return await terminal._forward_stdin(session, detachable=True)
+
+    monkeypatch.setattr(terminal, "read_input_chunks", lambda: stream([b"a\x10", b"\x11b"]))
+    assert run(attach(cat := Cat()))
+    assert (cat.data, cat.is_input_closed) == (b"a", False)
+
+
 def replace_reads(monkeypatch, file, *results):
     remaining, read = list(results), os.read
 
@@ -125,7 +167,7 @@ def test_forwarded_port_is_closed_when_client_resets_connection():
         reader = asyncio.StreamReader()
         reader.set_exception(ConnectionResetError())
         async with Exec(cat).open("task", ForwardPort(port="80")) as session:
-            await port_forward._forward_client_input(reader, session)
+            await session.send_all(port_forward._read_client_input(reader))
         return cat.is_input_closed
 
     assert run(forward(Cat()))

@@ -136,23 +136,17 @@ async def _run_importer(
 
 async def _feed(session: ExecSession, first: bytes, rest: AsyncGenerator[bytes, None]) -> SwarmError | OSError | None:
     """Send a dump, and return the error if it can't be read. If the importer exits, its output has the reason."""
-    chunk = first
-    while chunk:
-        try:
-            await session.write(chunk)
-        except NotFound:
-            return None
-        except SwarmError as error:
-            return error
-        try:
-            chunk = await anext(rest, b"")
-        except (SwarmError, OSError) as error:
-            return error
+
+    async def read_dump() -> AsyncGenerator[bytes, None]:
+        yield first
+        async for chunk in rest:
+            yield chunk
+
     try:
-        await session.close_input()
-    except SwarmError as error:
-        return None if isinstance(error, NotFound) else error
-    return None
+        failure = await session.send_all(read_dump())
+    except (SwarmError, OSError) as error:
+        return error
+    return None if isinstance(failure, NotFound) else failure
 
 
 async def _read_importer(context: Context, session: ExecSession) -> tuple[bytes, str] | SwarmError:

@@ -105,8 +105,8 @@ async def _run_probe(context: Context, target: SettingsTarget) -> EffectiveSetti
             asyncio.timeout(TIMEOUT_S),
             context.client.exec.open(target.task_id, RunCommand(argv=argv, input=True)) as session,
         ):
-            await session.write(source)
-            await session.close_input()
+            if await session.send_all(source) is not None:
+                return None
             async with aclosing(session.output()) as chunks:
                 async for chunk in chunks:
                     if chunk.stream is LogStream.STDOUT:

@@ -295,9 +295,8 @@ async def _upload(context: Context, task: TaskId, command: tuple[str, ...], arch
     output = dict.fromkeys((LogStream.STDOUT, LogStream.STDERR), b"")
     archive.seek(0)
     async with context.client.exec.open(task, RunCommand(argv=command, input=True)) as session:
-        while data := archive.read(CHUNK_BYTES_MAX):
-            await session.write(data)
-        await session.close_input()
+        if (error := await session.send_all(iter(lambda: archive.read(CHUNK_BYTES_MAX), b""))) is not None:
+            raise error
         async for chunk in session.output():
             output[chunk.stream] = (output[chunk.stream] + chunk.data)[:_ERROR_BYTES_MAX]
     if session.exit_code != 0:
