@@ -233,14 +233,14 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("host volumes", self._watch_host_volumes()),
             self._owner.spawn("overlay", self._overlay.run()),
             self._owner.spawn("describe", self._poll_host_changes()),
-            self._owner.spawn("disks", self._disks.run(self._session.reopen_if_description_changed)),
+            self._owner.spawn("disks", self._disks.run(self._session.check_description)),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
             self._owner.spawn("listed images", self._retained_images.run()),
         ]
         if self._use_firewall:
-            monitor = self._host_firewall.run(self._session.reopen_if_description_changed)
+            monitor = self._host_firewall.run(self._session.check_description)
             work.append(self._owner.spawn("host firewall", monitor))
         try:
             raise await self._owner.failed()
@@ -285,14 +285,14 @@ class AgentApp(DeferredReadinessMixin):
             self._drivers.changed.clear()
             self._local_volumes.request_scan()
             await self.tasks.recover_orphans()
-            self._session.reopen_if_description_changed()
+            self._session.check_description()
 
     async def _watch_host_volumes(self) -> None:
         changed = self._local_volumes.host_volumes.changed
         while True:
             await changed.wait()
             changed.clear()
-            self._session.reopen_if_description_changed()
+            self._session.check_description()
 
     async def _refresh_drivers(self) -> None:
         """Load newly installed or unblocked drivers, and unload those that were removed or blocked."""
@@ -309,7 +309,7 @@ class AgentApp(DeferredReadinessMixin):
             await asyncio.sleep(self._settings.describe_interval_s)
             await self._refresh_drivers()
             await self._volumes.refresh_drivers()
-            self._session.reopen_if_description_changed()
+            self._session.check_description()
 
     def _build_node_facts(self) -> NodeFacts:
         host_facts = read_host_facts(self._settings)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
+from itertools import count
 
 from msgspec.structs import replace
 
@@ -69,6 +70,8 @@ REPORT_TIMEOUT_S = 10.0
 HEARTBEAT_TIMEOUT_S = 5.0
 VOLUME_REPORT_DELAY_S = 3.0
 """Minimum time between volume reports, because each change is a write to the cluster's store."""
+DESCRIPTION_DELAY_S = 1.0
+"""Minimum time between updates of the node's description, which are also writes to the store."""
 SHUTDOWN_NOTICE_TIMEOUT_S = 4.0
 """Timeout for notifying the leader that the node is stopping."""
 SHUTDOWN_NOTICE_NO_LEADER_TIMEOUT_S = 1.0
@@ -132,7 +135,8 @@ class DispatcherSession:
         self._machine = SessionStateMachine(runtime.rng)
         self._inbox: asyncio.Queue[tuple[_SessionAttempt | None, Event | BaseException]] = asyncio.Queue()
         self._attempt: _SessionAttempt | None = None
-        self._described = NodeDescription()
+        self._description_due = asyncio.Event()
+        self._description_numbers = count(1)
         self.run_id = runtime.ids.new("run")
         self._problem = ""
 
@@ -147,9 +151,9 @@ class DispatcherSession:
                 self._log.error(problem, remedy=DUPLICATE_NODE_HINT)
             await self._runtime.node.report_node(NodeReport(problem=problem))
 
-    def reopen_if_description_changed(self) -> None:
-        if self._attempt is not None and self._describe() != self._described:
-            self.restart("node description changed")
+    def check_description(self) -> None:
+        """Send the node's description to the leader if it has changed."""
+        self._description_due.set()
 
     def restart(self, reason: str) -> None:
         """Close the session and open a new one immediately."""
@@ -210,7 +214,6 @@ class DispatcherSession:
         for action in actions:
             match action:
                 case OpenSession(session_id):
-                    self._described = self._describe()
                     self._attempt = _SessionAttempt(self, session_id)
                 case CloseSession(reason):
                     self._log.warning("agent lost its session with the dispatcher", reason=reason)
@@ -343,7 +346,8 @@ class _SessionAttempt:
         connection = self._connection = await session._link.wait_for_connection(timeout_s=CONNECT_TIMEOUT_S)
         self._enqueue_event(Connected(session._link.pause_s))
         request = messages.SessionRequest(
-            description=session._described,
+            description=session._describe(),
+            description_number=next(session._description_numbers),
             session_id=session_id,
             addr=session._addr,
             answers_about_images=True,
@@ -369,6 +373,7 @@ class _SessionAttempt:
                     self._spawn_part("reports", self._report_task_statuses, registered)
                     self._spawn_part("volumes", self._report_unpublished_volumes, registered)
                     self._spawn_part("local volumes", self._report_local_volumes, registered)
+                    self._spawn_part("description", partial(self._report_description, request.description), registered)
                     self._enqueue_event(Registered(registered))
                     session._log.info(
                         "agent registered a session with the dispatcher",
@@ -503,6 +508,29 @@ class _SessionAttempt:
             volumes.on_report_acknowledged(report)
             self._volumes_reported.set()
             await asyncio.sleep(VOLUME_REPORT_DELAY_S)
+
+    async def _report_description(self, stored: NodeDescription | None, session_id: SessionId) -> None:
+        """Send each change of the node's description. ``stored`` is the leader's copy, or None if that is unknown."""
+        assert self._connection is not None, "a registered session has a connection"
+        session = self._session
+        while True:
+            if stored is not None:
+                await session._description_due.wait()
+            session._description_due.clear()
+            if (description := session._describe()) == stored:
+                continue
+            number = next(session._description_numbers)
+            request = messages.UpdateDescription(session_id=session_id, description=description, number=number)
+            try:
+                await self._connection.call(messages.UPDATE_DESCRIPTION, request, timeout_s=REPORT_TIMEOUT_S)
+            except errors.Unimplemented:  # Up to 0.4.0, a leader accepts a description only in a registration.
+                self._enqueue_event(SessionLost("node description changed", immediately=True))
+                return
+            except errors.DeadlineExceeded:
+                stored = None
+            else:
+                stored = description
+            await asyncio.sleep(DESCRIPTION_DELAY_S)
 
     async def _wait_until_status_batch_due(self) -> None:
         now, outbox = self._session._now, self._session._outbox

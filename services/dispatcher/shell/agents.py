@@ -30,6 +30,7 @@ from swarmbus.kit.messages.exec import ExecRequest
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
+from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.session import (
     Assignments,
     AssignmentsRequest,
@@ -38,10 +39,11 @@ from swarmbus.kit.messages.session import (
     HeartbeatReply,
     SessionMessage,
     SessionRequest,
+    UpdateDescription,
     VolumePin,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId
-from swarmbus.kit.model.objects import ManagerPeer, Node, Secret, Service, Task
+from swarmbus.kit.model.objects import ManagerPeer, Node, NodeDescription, Secret, Service, Task
 from swarmbus.kit.model.security.stored_logins import get_login_scope
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
@@ -73,6 +75,7 @@ class _SessionStream:
         self.session = session
         self.supports_image_queries = request.answers_about_images
         self.uses_stored_logins = request.uses_stored_logins
+        self.description_number = request.description_number
         self.wake_up = wake_up
         self.pending_requests: list[NodeRequest] = []
         self._node: Node | None = None
@@ -184,15 +187,7 @@ class AgentStreams:
         self._sessions[node] = stream
         self._registered.notify_all()
         try:
-            addr = await _get_node_address(request, context)
-            known = self._state.nodes.get(node)
-            status_message = (
-                known.status.message if known is not None and self._rules.has_duplicate_host(node, now) else ""
-            )
-            node_update = NodeUpdate(
-                state=NodeState.READY, message=status_message, addr=addr, description=request.description
-            )
-            await self._watcher.store_node_update(node, node_update)
+            await self._store_description(node, request.description, await _get_node_address(request, context))
             stream.pending_requests += self._watcher.on_node_connected(node)
             while True:
                 stream.wake_up.raise_if_failed()
@@ -208,6 +203,23 @@ class AgentStreams:
             if self._sessions.get(node) is stream:
                 del self._sessions[node]
                 self._watcher.on_node_disconnected(node)
+
+    async def handle_description(self, context: Context, request: UpdateDescription) -> Empty:
+        node = NodeId(context.caller.node_id)
+        self._rules.check_session(node, request.session_id)
+        if (stream := self._sessions.get(node)) is None:
+            raise invalid_session_error(request.session_id)
+        if request.number >= stream.description_number:
+            stream.description_number = request.number
+            await self._store_description(node, request.description)
+        return Empty()
+
+    async def _store_description(self, node: NodeId, description: NodeDescription, addr: str = "") -> None:
+        """Store the description of a node that has a session, and is therefore ready."""
+        known, now = self._state.nodes.get(node), self._clock.wall()
+        message = known.status.message if known is not None and self._rules.has_duplicate_host(node, now) else ""
+        node_update = NodeUpdate(state=NodeState.READY, message=message, addr=addr, description=description)
+        await self._watcher.store_node_update(node, node_update)
 
     async def _report_duplicate_identity(self, node: NodeId, addr: str) -> None:
         """Report to users and to both hosts that two hosts share one node identity."""

@@ -136,6 +136,7 @@ class DispatcherApp:
         by, by_next = self._make_leader_handler, self._leader_stream_handler
         table.on_feed(session.SESSION, by_next(lambda term: term.agents.stream_session))
         table.on_call(session.HEARTBEAT, by(lambda term: term.agents.handle_heartbeat))
+        table.on_call(session.UPDATE_DESCRIPTION, by(lambda term: term.agents.handle_description))
         table.on_call(session.AWAY, by(lambda term: term.handle_node_shutdown_notice))
         table.on_feed(session.ASSIGNMENTS, by(lambda term: term.agents.stream_assignments))
         table.on_call(session.UPDATE_STATUS, by(lambda term: term.handle_task_statuses))

@@ -36,6 +36,17 @@ class SessionRequest(Value, frozen=True, kw_only=True):
     """An ID that changes each time the agent starts. It distinguishes two hosts that have the same node identity."""
     uses_stored_logins: bool = False
     """Whether the agent supports ``AssignedTask.login_ids`` and ``ImageQuestion.checks_login``."""
+    description_number: int = 0
+    """The ``UpdateDescription.number`` of ``description``."""
+
+
+class UpdateDescription(Value, frozen=True, kw_only=True):
+    """Replaces the node's description within its session. The call returns once the description is stored."""
+
+    session_id: SessionId
+    description: objects.NodeDescription
+    number: int
+    """Increases with each description that an agent sends, so that the leader can ignore a delayed request."""
 
 
 class RegistryAuth(Value, frozen=True, kw_only=True):
@@ -257,5 +268,6 @@ HEARTBEAT = method.declare_leader_call(
 ASSIGNMENTS = method.declare_leader_stream("session.assignments", AssignmentsRequest, Assignments, method.NODES)
 AWAY = method.declare_node_report("session.away", AwayNotice, method.Empty)
 UPDATE_STATUS = method.declare_node_report("session.update_status", UpdateTaskStatus, method.Empty)
+UPDATE_DESCRIPTION = method.declare_node_report("session.update_description", UpdateDescription, method.Empty)
 REPORT_VOLUMES = method.declare_node_report("session.tell_volumes", ReportVolumes, method.Empty)
 UPDATE_VOLUMES = method.declare_node_report("session.update_volumes", UpdateVolumes, method.Empty)

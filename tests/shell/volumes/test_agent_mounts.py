@@ -37,7 +37,7 @@ def test_volume_that_becomes_link_is_reported_and_denied_to_operator(tmp_path: P
             dispatcher.assign(make_task(), specs=(SPEC,))
             await dispatcher.saw(task_id(1), state)
             assert ("gives access to the host" in dispatcher.status(task_id(1)).error) == bool(isolated)
-            await eventually(lambda: "HostVolume//data" in dispatcher.registrations[-1].description.engine.plugins)
+            await eventually(lambda: "HostVolume//data" in dispatcher.descriptions[-1].engine.plugins)
 
     run_async(scenario())
 

@@ -162,9 +162,12 @@ class ScriptedDispatcher:
     isolated_volumes: tuple[str, ...] = ()
     required_directories: tuple[str, ...] = ()
 
+    description_error: Exception | None = None
+
     def __init__(self, peer: ManagerPeer) -> None:
         self.peer = peer
         self.registrations: list[session.SessionRequest] = []
+        self.descriptions: list[NodeDescription] = []
         self.beats = 0
         self.disks: tuple[session.DiskUsage, ...] = ()
         self.period_s = 5.0
@@ -208,6 +211,7 @@ class ScriptedDispatcher:
         table = Table()
         table.on_feed(session.SESSION, self._register)
         table.on_call(session.HEARTBEAT, self._beat)
+        table.on_call(session.UPDATE_DESCRIPTION, self._on_description)
         table.on_call(session.AWAY, self._on_away)
         table.on_feed(session.ASSIGNMENTS, self._assignments)
         table.on_call(session.UPDATE_STATUS, self._update)
@@ -350,6 +354,7 @@ class ScriptedDispatcher:
         if self.registration_error is not None:
             raise self.registration_error
         self.registrations.append(request)
+        self.descriptions.append(request.description)
         if not self._session or request.session_id != self._session:
             self._session = SessionId(f"session-{len(self.registrations)}")
         stream: asyncio.Queue[SessionMessage | None] = asyncio.Queue()
@@ -373,6 +378,12 @@ class ScriptedDispatcher:
         self.metric_values = request.metrics
         images = self.retained_images if request.wants_retained_images else ()
         return session.HeartbeatReply(period_s=self.period_s, metrics=self.metric_commands, retained_images=images)
+
+    async def _on_description(self, context: Context, request: session.UpdateDescription) -> Empty:
+        self.descriptions.append(request.description)
+        if self.description_error is not None:
+            raise self.description_error
+        return Empty()
 
     async def _on_away(self, context: Context, request: session.AwayNotice) -> Empty:
         self.away_notices.append(request)
@@ -524,7 +535,7 @@ async def one_agent(state_dir: Path, **settings: Any) -> AsyncIterator[tuple[Age
 
 def last_description(dispatcher: ScriptedDispatcher) -> NodeDescription:
     """Return the node's most recent description."""
-    return dispatcher.registrations[-1].description
+    return dispatcher.descriptions[-1]
 
 
 def describe_tasks(app: AgentApp) -> list[dict[str, str | int]]:
