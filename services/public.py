@@ -62,6 +62,7 @@ from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 
 if TYPE_CHECKING:
+    from swarmbus.features.applications.workflows.deploy import deploy_directory
     from swarmbus.features.databases.workflows.attach_api import attach_database
     from swarmbus.features.databases.workflows.management import (
         create_database,
@@ -72,13 +73,7 @@ if TYPE_CHECKING:
         switch_over_database,
     )
     from swarmbus.features.databases.workflows.status import DatabaseStatus
-    from swarmbus.features.releases.workflows.deploy import (
-        DeployChange,
-        DeployFailed,
-        DeployResult,
-        deploy_directory,
-        deploy_stack,
-    )
+    from swarmbus.features.releases.workflows.deploy import DeployChange, DeployFailed, DeployResult, deploy_stack
     from swarmbus.features.volume_backups.workflows.backup import BackupResult, back_up_volume
     from swarmbus.features.volume_backups.workflows.restore import RestoreResult, restore_volume
     from swarmbus.features.volume_moves.workflows.move import MoveResult, move_volume

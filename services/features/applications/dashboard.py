@@ -9,8 +9,9 @@ from pathlib import Path
 from aiohttp import web
 
 from swarmbus.features.applications.workflows import variable_edits
+from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import Changes, check_variables
+from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError

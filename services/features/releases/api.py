@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.client.api_part import ApiPart
 
-_NAMES = ("DeployChange", "DeployFailed", "DeployResult", "deploy_directory", "deploy_stack")
+_NAMES = ("DeployChange", "DeployFailed", "DeployResult", "deploy_stack")
 
 PART = ApiPart(
     client_attributes={"releases": "swarmbus.features.releases.client:Releases"},

@@ -92,26 +92,15 @@ class VariableChanges(Value, frozen=True, kw_only=True):
     """The names among ``values`` whose values no admin has set."""
 
 
-class Fixable(StrEnum):
-    """A problem that ``deploy --setup`` can fix."""
-
-    HOST = "rejects_host"
-    DEBUG = "debug"
-    KEY = "weak_key"
-    SQLITE = "sqlite"
-    POSTGRES = "postgres"
-    REDIS = "redis"
-
-
 class HintScope(Value, frozen=True, kw_only=True):
     """The hints that a release leaves out, because of the command that started it."""
 
     offered: tuple[str, ...] = ()
-    """The ``Fixable`` problems that get no hint, because the command's output ends with the setup that fixes them."""
+    """The problems that get no hint, because the command's output ends with the setup that fixes them."""
     has_default_name: bool = False
     """Whether ``swarmctl deploy`` finds the application's name without ``--name``."""
     has_package_hint: bool = False
-    """Whether the command itself suggests older Python packages, which includes an older Python."""
+    """Whether the command itself suggests older packages, which includes an older runtime."""
     has_planned_setup: bool = False
     """Whether the command has checked what a setup would do, so that it suggests one itself if that helps."""
     keeps_replicas: bool = False

@@ -11,7 +11,7 @@ import os
 import shutil
 import stat
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from tempfile import mkdtemp
@@ -101,3 +101,12 @@ def _prune_cache(cache: Path, now: float, entries_max: int) -> None:
         is_retained = rank < entries_max and not entry.name.startswith(_STAGING)  # A killed build leaves its directory.
         if age_s > (UNUSED_S if is_retained else IN_USE_S):
             remove_atomically(entry)
+
+
+def walk_files(directory: Path, prefix: str = "", without: Container[str] = ()) -> Iterator[str]:
+    """Yield the paths of all files and symlinks under a directory, skipping subdirectories named in ``without``."""
+    for entry in os.scandir(directory):
+        if not entry.is_dir(follow_symlinks=False):
+            yield prefix + entry.name
+        elif entry.name not in without:
+            yield from walk_files(Path(entry.path), f"{prefix}{entry.name}/", without)

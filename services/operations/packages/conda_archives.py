@@ -17,9 +17,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.host.executable_headers import read_elf_requirements
+from swarmbus.operations.packages.build_cache import walk_files
 from swarmbus.operations.packages.elf_edits import strip_debug_sections
 
 if sys.version_info >= (3, 14):

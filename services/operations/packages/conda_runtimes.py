@@ -19,7 +19,6 @@ from urllib.request import Request, urlopen
 
 import msgspec
 
-from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.packages.conda_archives import unpack_package
@@ -31,6 +30,7 @@ from swarmbus.operations.packages.downloads import (
     get_package_path,
 )
 from swarmbus.operations.packages.locks import LockedRuntime
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
 from swarmbus.operations.packages.solver import resolve_packages
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -71,14 +71,14 @@ class CondaSelection(NamedTuple):
     """Ranges in conda's syntax, in order of preference."""
     platform: str
 
-    def find(self, request: BuildRequest) -> CondaRuntime | None:
+    def find(self, request: RuntimeRequest) -> CondaRuntime | None:
         """Return the runtime if an earlier deployment installed it."""
         lock = self._read_lock()
         if lock is None or not (request.cache / "conda" / self._compute_key(lock)).exists():
             return None
         return self.install(request)
 
-    def install_as_fallback(self, request: BuildRequest, cause: str) -> CondaRuntime:
+    def install_as_fallback(self, request: RuntimeRequest, cause: str) -> CondaRuntime:
         """Install the runtime because its usual download failed, and report that. Raises Unavailable with both causes."""
         try:
             runtime = self.install(request)
@@ -89,7 +89,7 @@ class CondaSelection(NamedTuple):
         request.report(f"using {name} from {CHANNEL}, because the usual download failed: {cause}")
         return runtime
 
-    def install(self, request: BuildRequest) -> CondaRuntime:
+    def install(self, request: RuntimeRequest) -> CondaRuntime:
         """Return the runtime, installing it if necessary. Raises Unavailable."""
         stored = self._read_lock()
 
@@ -130,7 +130,7 @@ class CondaSelection(NamedTuple):
     def _compute_key(self, lock: LockedRuntime) -> str:
         return compute_cache_key(_LAYOUT, self.recipe.files, [each.sha256 for each in lock.packages])
 
-    def _resolve(self, request: BuildRequest) -> LockedRuntime:
+    def _resolve(self, request: RuntimeRequest) -> LockedRuntime:
         main, *others = self.recipe.packages
         for version in self.versions:
             _check_channel()
@@ -154,7 +154,7 @@ def _check_channel() -> None:
             raise FailedPrecondition(f"cannot connect to {channel}: {reason}") from None
 
 
-def _run_cancelable(request: BuildRequest, work: Coroutine[Any, Any, _Result]) -> _Result:
+def _run_cancelable(request: RuntimeRequest, work: Coroutine[Any, Any, _Result]) -> _Result:
     async def wait() -> _Result:
         task = asyncio.create_task(work, name="packages")  # noqa: TID251 - asyncio.run cancels and awaits it
         while not (await asyncio.wait([task], timeout=_POLL_INTERVAL_S))[0]:

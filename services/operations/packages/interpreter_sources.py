@@ -7,7 +7,6 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY, remove_unused_libraries
 from swarmbus.operations.packages.conda_runtimes import CondaRecipe, CondaRuntime, CondaSelection, get_host_platform
@@ -19,6 +18,7 @@ from swarmbus.operations.packages.interpreters import (
     ensure_interpreter_directory,
     find_interpreter,
 )
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
 from swarmbus.operations.packages.uv import UvFailed
 
 OLDEST_MINOR: Final = 8
@@ -37,6 +37,8 @@ reset_tzpath((*_tzpath.TZPATH, __import__("sys").base_prefix + "/lib/zoneinfo"))
 """,
 }
 """Code for the modules that otherwise look for their data in a fixed installation directory."""
+DEFAULT_MINOR: Final = 14
+"""Python 3.14 is preferred. It is a constant so that every computer selects the same version for an application."""
 
 
 def _make_relocatable(prefix: Path) -> None:
@@ -58,7 +60,7 @@ _RECIPE: Final = CondaRecipe(
 )
 
 
-def find_app_interpreter(request: BuildRequest, wanted: str) -> Interpreter | None:
+def find_app_interpreter(request: RuntimeRequest, wanted: str) -> Interpreter | None:
     """Return the installed interpreter that satisfies a request in uv's format."""
     if (found := find_interpreter(wanted)) is not None:
         return found._replace(request=wanted)
@@ -66,7 +68,7 @@ def find_app_interpreter(request: BuildRequest, wanted: str) -> Interpreter | No
     return _describe_runtime(runtime, wanted) if runtime else None
 
 
-def ensure_app_interpreter(request: BuildRequest, wanted: str) -> Interpreter:
+def ensure_app_interpreter(request: RuntimeRequest, wanted: str) -> Interpreter:
     """Return an interpreter that satisfies a request, installing it if necessary. Raises Unavailable."""
     try:
         return find_app_interpreter(request, wanted) or ensure_interpreter(wanted, retries=0)._replace(request=wanted)
@@ -74,7 +76,7 @@ def ensure_app_interpreter(request: BuildRequest, wanted: str) -> Interpreter:
         return _describe_runtime(_select_for_host(wanted).install_as_fallback(request, _summarize(error)), wanted)
 
 
-def ensure_node_interpreter(request: BuildRequest, local: Interpreter, architecture: str) -> Path:
+def ensure_node_interpreter(request: RuntimeRequest, local: Interpreter, architecture: str) -> Path:
     """Return the directory of an equivalent interpreter for nodes, or for this host. Raises Unavailable."""
     if local.is_from_conda and architecture in {"", get_host_platform()}:
         return local.program.parent.parent

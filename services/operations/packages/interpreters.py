@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.builders.python.distributions import Target
+from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import UvFailed, run_uv
 
 _PLATFORM: Final = re.compile(r"(-[^-]+){3}\Z")

@@ -22,6 +22,15 @@ _ENVIRONMENT: Final = {"UV_PYTHON_INSTALL_BIN": "0", "SOURCE_DATE_EPOCH": "31553
 The first keeps downloaded interpreters out of the user's PATH, because they are meant for nodes and may be for another
 architecture. The second fixes timestamps, which makes builds reproducible.
 """
+PLATFORMS: Final = {
+    "aarch64": "aarch64-manylinux_2_28",
+    "riscv64": "riscv64-unknown-linux",
+    "x86_64": "x86_64-manylinux_2_28",
+}
+"""The uv platform name for each node architecture.
+
+Nodes need a libc at least as new as that of Debian 10 or Red Hat 8, or Ubuntu 24.04 on riscv64.
+"""
 
 
 class UvFailed(FailedPrecondition):

@@ -17,17 +17,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.builders.python.version_choice import DEFAULT_MINOR
-from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.operations.packages.interpreter_sources import (
+    DEFAULT_MINOR,
     MIRROR_HINT,
     ensure_app_interpreter,
     ensure_node_interpreter,
 )
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
 from swarmbus.operations.packages.uv import find_uv
 from swarmbus.operations.provision.install_archive import (
     COMPRESSION,
@@ -92,14 +91,7 @@ def upload_python(host: RemoteHost, report: Callable[[str], None]) -> None:
         raise _build_error(f"{problem}, and uploading one requires uv", remedy, system)
     report(f"{problem}: uploading Python {version} for swarmbus")
     machine = system.platform.machine
-    request = BuildRequest(
-        directory=Path(),
-        files=(),
-        cache=get_cache_directory(),
-        clock=SystemClock(),
-        choose_architectures=lambda: TargetArchitectures({machine: (str(host),)}),
-        report=report,
-    )
+    request = RuntimeRequest(cache=get_cache_directory(), clock=SystemClock(), report=report)
     try:
         interpreter = ensure_app_interpreter(request, version)
         directory = ensure_node_interpreter(request, interpreter, machine)

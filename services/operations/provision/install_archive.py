@@ -22,9 +22,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 import swarmbus
-from swarmbus.features.applications.builders.architectures import PLATFORMS
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.packages.uv import find_uv, run_uv
+from swarmbus.operations.packages.uv import PLATFORMS, find_uv, run_uv
 from swarmbus.operations.provision.remote_install import UNIT, describe_platform
 from swarmbus.operations.ssh.command import PYTHON_MIN
 

@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import ClassVar, Final
 
-from swarmbus.features.applications.detection.procfile import find_procfile_command
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.spec.stack.file_reader import FileReader
 from swarmbus.spec.text_files import read_user_file
+
+
+class StartCommandsPart(FeaturePart, frozen=True, kw_only=True):
+    """The part of the feature that deploys source directories. Only a stack file that has one loads it."""
+
+    MODULE: ClassVar[str] = "start_commands"
+
+    find_command: Callable[[Path, str], tuple[str, ...]]
+    """Implements ``FileReader.find_start_command``."""
 
 
 class LocalFileReader(FileReader):
@@ -28,7 +39,14 @@ class LocalFileReader(FileReader):
         return read_user_file(path, where)
 
     def find_start_command(self, directory: Path, process_type: str) -> tuple[str, ...]:
-        return find_procfile_command(directory, process_type)
+        if parts := load_parts(StartCommandsPart):
+            return parts[0].find_command(directory, process_type)
+        raise InvalidArgument.at(
+            f"services.{process_type}.build",
+            "is a source directory, but this installation lacks the applications feature",
+            str(directory),
+            "replace build with an image, or with a command that is installed on the nodes",
+        )
 
 
 LOCAL_FILES: Final = LocalFileReader()

@@ -22,11 +22,12 @@ import pytest
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
 from swarmbus.features.applications.builders.packaging import build_app_files, prepare_toolchains
 from swarmbus.features.applications.builders.python.toolchain import prepare_python
-from swarmbus.features.applications.builders.source_files import list_application_files, walk_files
+from swarmbus.features.applications.builders.source_files import list_application_files
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.packages.build_cache import walk_files
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.third_party.python_trees import (
     FOREIGN_ARCH,

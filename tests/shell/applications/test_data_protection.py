@@ -15,12 +15,13 @@ from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.connection import IN_NAME_OF_VARIABLE
+from swarmbus.features.applications import task_data
+from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.applications.workflows.data import carried_data, saved_databases, unsaved_databases
 from swarmbus.features.applications.workflows.source import app_setup
-from swarmbus.features.releases.records import Fixable, PlanAction
+from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying import retained_variables
-from swarmbus.features.releases.workflows.deploying import variable_changes as environment
 from swarmbus.features.releases.workflows.planning import volume_trust
 from swarmbus.features.releases.workflows.planning.confinement import with_confinement
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
@@ -70,7 +71,7 @@ def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         return (ServiceStep(verb=PlanAction.UPDATE, name=web.name, spec=spec, service_id=web.id, old=web.spec),)
 
     monkeypatch.setattr(rollback, "_plan_image_rollback", plan_rollback)
-    for module in (environment, rollback, unsaved_databases):
+    for module in (task_data, unsaved_databases):
         monkeypatch.setattr(module, "search_services", search)
     monkeypatch.setattr(carried_data, "_download", download)
     monkeypatch.setattr(saved_databases, "list_running_tasks", AsyncMock(return_value=[task]))

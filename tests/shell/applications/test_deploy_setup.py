@@ -13,19 +13,15 @@ import pytest
 
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.applications import task_data
 from swarmbus.features.applications.cli import deploy as deploy_command
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
-from swarmbus.features.applications.detection.needs.model import (
-    AppNeeds,
-    DatabaseKind,
-    DatabaseNeed,
-    VariableNeed,
-    VariableRole,
-)
+from swarmbus.features.applications.detection.needs.model import AppNeeds, VariableNeed, VariableRole
 from swarmbus.features.applications.workflows.data import unsaved_databases
 from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
 from swarmbus.features.applications.workflows.source import app_setup
-from swarmbus.features.releases.workflows.deploying import variable_changes as environment
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.workflows.deploying import variable_changes
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
@@ -194,8 +190,8 @@ def test_env_set_warns_first_and_waits_for_pending_volume(
         return [UnsavedDatabase(each, "/app/data/a.db", Mock()) for each in services]
 
     assert deploy() == 0
-    monkeypatch.setattr(environment, "search_services", search)
-    monkeypatch.setattr(environment, "list_running_tasks", AsyncMock(return_value=[Mock()]))
+    monkeypatch.setattr(task_data, "search_services", search)
+    monkeypatch.setattr(task_data, "list_running_tasks", AsyncMock(return_value=[Mock()]))
     capsys.readouterr()
     assert main(["env", "set", "--detach", "shop", "A=1", "DISABLE_DATABASE_COPY=1"]) == 0
     assert "warning: DATA LOSS" in capsys.readouterr().err
@@ -215,8 +211,8 @@ def test_changed_variable_warns_when_application_falls_back_to_sqlite(
         return [UnsavedDatabase(each, "/app/a.db", Mock()) for each in services]
 
     assert deploy() == 0
-    monkeypatch.setattr(environment, "_update_processes", AsyncMock())
-    monkeypatch.setattr(environment, "search_services", AsyncMock(return_value=[]))
+    monkeypatch.setattr(variable_changes, "_update_processes", AsyncMock())
+    monkeypatch.setattr(task_data, "search_services", AsyncMock(return_value=[]))
     monkeypatch.setattr(unsaved_databases, "search_services", search)
     capsys.readouterr()
     assert main(["env", "set", "shop", "DATABASE_URL="]) == 0

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.python.django_hook import build_django_hook
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice, judge_debug_page
+from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.workflows.checks.settings_check import build_probe_command, parse_probe_output
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.records import Fixable, HintScope, SettingsReport
+from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec, TaskSpec

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus import Client
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.applications import source_builds
 from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.detection.procfile import extract_shell_line, render_stack_file
@@ -18,7 +19,7 @@ from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.declared_commands import add_declared_commands
 from swarmbus.features.applications.workflows.source.directory_deploy import load_app_directory
 from swarmbus.features.applications.workflows.source.manifest_adoption import MANIFEST_LABEL
-from swarmbus.features.releases.workflows.planning import build, planner
+from swarmbus.features.releases.workflows.planning import planner
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
@@ -192,7 +193,7 @@ def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeyp
         raise Conflict(f"built with {sorted(variables)}")
 
     monkeypatch.setattr(planner, "prepare_deployment", prepare_and_set)
-    monkeypatch.setattr(build, "_build_image", report_variables)
+    monkeypatch.setattr(source_builds, "_build_image", report_variables)
     with pytest.raises(Conflict, match=r"built with \[\]"):
         with_client(lambda client: plan_stack(Context(client, Output()), file, DeployOptions()))
 

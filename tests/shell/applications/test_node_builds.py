@@ -27,10 +27,10 @@ from swarmbus.features.applications.builders.node.package_managers import (
 )
 from swarmbus.features.applications.builders.node.version_ranges import parse_version, satisfies_range
 from swarmbus.features.applications.builders.packaging import build_app_files
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.features.applications.builders.toolchain import PLACEHOLDER, BuildRequest, Toolchain
 from swarmbus.features.applications.detection.node import read_node_package
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.operations.packages.build_cache import walk_files
 from tests.support.inputs.source_apps import create_build_request, write_files
 
 RELEASES = {"v23.1.0": False, "v22.2.0": "Jod", "v22.1.0": "Jod", "v18.0.0": "Hydrogen"}

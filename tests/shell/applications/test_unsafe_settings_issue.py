@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from swarmbus.features.releases.core.rollout import stack
+from swarmbus.features.applications.core import app_settings
 from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import SettingsReport
 from swarmbus.features.releases.workflows.deploy import DeployFailed
@@ -34,7 +34,7 @@ def test_unsafe_settings_are_issue_until_release_that_stays_has_none(run: Any, m
 
         monkeypatch.setattr(http_check, "check_port", respond)
         monkeypatch.setattr(rollout, "check_settings", check)
-        monkeypatch.setattr(stack, "may_run_django", lambda *_, **__: True)  # The fake driver is exempt.
+        monkeypatch.setattr(app_settings, "may_run_django", lambda *_, **__: True)  # The fake driver is exempt.
         await deploy("v1")
         assert await list_remedies() == ["fix it"]
         with pytest.raises(DeployFailed):

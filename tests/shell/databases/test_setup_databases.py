@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.setup.model import DatabaseSetup
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.workflows import app_setup
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup
 from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
 from swarmbus.kit.model.ids import NetworkId, SecretId

@@ -12,13 +12,13 @@ from swarmbus import Client, DeployFailed
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.services import Services
 from swarmbus.dispatcher.core.permissions.protection import Protection
+from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core import control as releases
 from swarmbus.features.releases.core.history import _are_newer_secrets_trusted
 from swarmbus.features.releases.core.rollout.events import Snapshot
 from swarmbus.features.releases.messages import StartReleaseRequest
 from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import OtherReleases, Rollout
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader

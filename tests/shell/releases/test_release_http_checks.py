@@ -107,7 +107,7 @@ def test_rejected_public_host_does_not_hide_server_error_for_node_address(monkey
         is_allowed = address.host == "10.0.0.5"
         return b"HTTP/1.1 500 Error\r\n\r\n" if is_allowed else b"HTTP/1.1 400 Bad\r\n\r\nInvalid HTTP_HOST header"
 
-    monkeypatch.setattr(http_check, "_fetch_response", fetch)
+    monkeypatch.setattr(http_check, "fetch_response", fetch)
     port = PortConfig(target_port=80, published_port=80)
     address = PublishedAddress(service="web", port=port, host="admin.test", node_address="10.0.0.5", is_http=True)
     assert run_async(http_check.send_http_request(None, "task", address, "/", 5)) == HttpResult("/", 500, "Error")
@@ -160,7 +160,7 @@ def test_rejected_host_is_no_ordinary_response_when_task_is_busy(
             raise TimeoutError
         return b"HTTP/1.1 400 Bad\r\n\r\nInvalid HTTP_HOST header"
 
-    monkeypatch.setattr(http_check, "_fetch_response", fetch)
+    monkeypatch.setattr(http_check, "fetch_response", fetch)
     address = PublishedAddress(service="web", port=PortConfig(target_port=80), host="blog.test", is_http=True)
     result = run_async(http_check.send_http_request(None, "task", address, "/", 5))
     assert (bool(result.rejected_host), result.is_error) == (is_rejected, not is_rejected)

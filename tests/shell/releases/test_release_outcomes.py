@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.client.services import Services
+from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.cli.stack import _remove_stack
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.stack.options import DeployOptions

@@ -16,6 +16,7 @@ from swarmbus import Client, DeployFailed, deploy_stack
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
+from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import (
@@ -29,7 +30,6 @@ from swarmbus.features.releases.records import (
     decode_releases,
 )
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout import http_check, undo
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver

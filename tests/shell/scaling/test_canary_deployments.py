@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from swarmbus import CanaryStep, Client, DeployFailed, FailedPrecondition, deploy_stack
 from swarmbus.client.convergence import Progress, Stage
+from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import change_variables
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout

@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from swarmbus.features.applications import task_data
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.data import saved_databases
 from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
 from swarmbus.features.releases.core.attachments import AttachmentRequest
-from swarmbus.features.releases.workflows.deploying import variable_changes as environment
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import PRIVILEGED_STACK, deploy, effective_env, store, with_client
 from tests.shell.web.test_dashboard_permissions import TOKEN, fetch
@@ -130,7 +130,7 @@ def test_admin_only_process_receives_operator_value_only_after_approval(site: Si
 
 
 def test_unsaved_database_blocks_edits_until_user_discards_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (variable_edits, environment):
+    for module in (variable_edits, task_data):
         monkeypatch.setattr(module, "search_services", find_database)
     assert "would delete the SQLite database /app/a.db" in site.save(A="1")[1]["message"]
     assert read_stored().values == {}
@@ -142,7 +142,7 @@ def test_unsaved_database_blocks_edits_until_user_discards_it(site: Site, monkey
 def test_database_that_appears_after_preview_stops_release_without_copy(
     site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(environment, "search_services", find_database)
+    monkeypatch.setattr(task_data, "search_services", find_database)
     monkeypatch.setattr(saved_databases, "list_running_tasks", AsyncMock(return_value=[Mock(id="t1")]))
     assert "the change is stored" in site.save(A="1")[1]["message"]
     assert effective_env(site.server) == {"MODE": "file"}

@@ -7,9 +7,10 @@ from pathlib import Path
 
 from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.builders.source_files import list_application_files, walk_files
+from swarmbus.features.applications.builders.source_files import list_application_files
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.packages.build_cache import walk_files
 
 
 def write_files(directory: Path, files: Mapping[str, str]) -> Path:

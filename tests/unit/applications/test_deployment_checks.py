@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from swarmbus.agent.shell.port_locator import list_listening_ports
 from swarmbus.client.build import service_spec
-from swarmbus.features.applications.builders.architectures import choose_image_platform
 from swarmbus.features.applications.builders.binaries import check_binaries, select_binaries
 from swarmbus.features.applications.detection.production_checks import (
     warn_about_debug_mode,
@@ -22,6 +21,7 @@ from swarmbus.features.applications.detection.production_checks import (
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import Placement, Platform
 from swarmbus.kit.runtime.host.executable_headers import read_elf_requirements
+from swarmbus.operations.images.platforms import choose_image_platform
 from tests.support.inputs.source_apps import write_files
 from tests.support.simulated.convergence import a_node
 

@@ -6,17 +6,14 @@ import time
 
 import pytest
 
-from swarmbus.features.applications.core.log_hints import (
-    LINE_LENGTH_MAX,
-    SEARCHED_LINES,
-    list_fixed_port_hints,
-    list_log_hints,
-)
+from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_fixed_port_hints, list_log_hints
 from swarmbus.features.databases.core.attaching import Catalog, set_attachments
 from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.core.attachments import Attachment
-from swarmbus.features.releases.records import Fixable, HintScope
+from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
+from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
 from swarmbus.spec.stack.file import parse_stack_files

@@ -11,9 +11,10 @@ import pytest
 
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.detection.needs.go import detect_go_needs
-from swarmbus.features.applications.detection.needs.model import AppNeeds, DatabaseKind, Site, VariableRole
+from swarmbus.features.applications.detection.needs.model import AppNeeds, Site, VariableRole
 from swarmbus.features.applications.detection.needs.node import detect_node_needs
 from swarmbus.features.applications.detection.node import detect_node_commands, read_node_package
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 from swarmbus.kit.model.workloads.app_variables import LISTEN_ON_ALL
 from tests.support.inputs.source_apps import write_files
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.releases.workflows.stack.app_source import (
+from swarmbus.features.applications.workflows.source.app_source import (
     AppOrigin,
     compute_version_name,
     detect_app_origin,

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.builders.python.distributions import Target
 from swarmbus.features.applications.builders.python.django import list_django_commands, warn_about_static_files
 from swarmbus.features.applications.builders.python.drivers import POSTGRES_DRIVERS, list_driver_additions
 from swarmbus.features.applications.builders.python.extras import read_extras, select_named_extras, select_needed_extras
@@ -18,6 +17,7 @@ from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.packages.python_target import Target
 from tests.support.inputs.source_apps import write_files
 
 POSTGRES = {"DATABASE_URL": "postgresql://host/app"}

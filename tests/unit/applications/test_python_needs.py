@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.applications.detection.needs.detection import detect_needs
-from swarmbus.features.applications.detection.needs.model import AppNeeds, DatabaseKind, Site, VariableRole
+from swarmbus.features.applications.detection.needs.model import AppNeeds, Site, VariableRole
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 
 PARTS = "://{user}:{password}@{host}:{port}/{name}"
 SQLITE = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': BASE_DIR / 'db.sqlite3'}}\n"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.applications.builders.python.distributions import Package, PackageFile, Target, select_wheel
+from swarmbus.features.applications.builders.python.distributions import Package, PackageFile, select_wheel
 from swarmbus.features.applications.builders.python.pipenv import read_pipenv_python_version, read_pipenv_requirements
 from swarmbus.features.applications.builders.python.poetry import (
     parse_constraint,
@@ -19,6 +19,7 @@ from swarmbus.features.applications.builders.python.poetry import (
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
 from swarmbus.features.applications.builders.python.requirements_file import read_requirements_file
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.operations.packages.python_target import Target
 
 TARGET = Target(version=(3, 11, 4), architecture="x86_64")
 

@@ -8,20 +8,19 @@ from typing import Any
 import pytest
 
 from swarmbus.client.build import service_spec
-from swarmbus.features.applications.core.setup.model import AppState, KnownDatabase, SetupPlan
+from swarmbus.features.applications.core.setup.model import AppState, SetupPlan
 from swarmbus.features.applications.core.setup.planner import list_offered, plan_setup
 from swarmbus.features.applications.core.setup.text import format_reminder
 from swarmbus.features.applications.detection.manifests.model import AppManifest, DeclaredVariable
 from swarmbus.features.applications.detection.needs.model import (
     AppNeeds,
-    DatabaseKind,
-    DatabaseNeed,
     DataPath,
     Migration,
     VariableNeed,
     VariableRole,
 )
 from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, with_chosen_port
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, KnownDatabase
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 
 POSTGRES = DatabaseNeed(DatabaseKind.POSTGRES, "psycopg in requirements.txt", {"DATABASE_URL": "{url}"})

@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, VariableNeed, VariableRole
+from swarmbus.features.applications.detection.needs.model import VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import (
     find_host_template,
     is_generated_secret,
     map_database_variables,
 )
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 
 
 def test_generated_secret_is_never_a_credential_of_a_third_party() -> None:

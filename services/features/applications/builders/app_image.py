@@ -19,10 +19,10 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile, TemporaryFile
 from typing import IO, Final, Self
 
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.packages.build_cache import walk_files
 
 CHUNK_BYTES_MIN: Final = 1 << 18
 RUNTIME_CHUNK_BYTES_MIN: Final = 4 << 20

@@ -6,7 +6,6 @@ The choice depends on the nodes that can run the application's tasks, not on the
 from __future__ import annotations
 
 import os
-import platform
 import shlex
 from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -17,23 +16,13 @@ from swarmbus.features.applications.detection.static_site import SERVE
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import ContainerSpec, Placement, Platform, ServiceSpec
+from swarmbus.kit.model.specs import ContainerSpec, Platform, ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.images.platforms import list_eligible_nodes
+from swarmbus.operations.packages.uv import PLATFORMS
 
-PLATFORMS: Final = {
-    "aarch64": "aarch64-manylinux_2_28",
-    "riscv64": "riscv64-unknown-linux",
-    "x86_64": "x86_64-manylinux_2_28",
-}
-"""The uv platform name for each node architecture.
-
-Nodes need a libc at least as new as that of Debian 10 or Red Hat 8, or Ubuntu 24.04 on riscv64.
-"""
-GO_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "riscv64": "riscv64"}
-"""The name of each node architecture in Go and in images."""
 _COMMAND_PREFIXES: Final = frozenset({"exec", "env"})
 """Prefixes that can precede the executable in a shell command."""
 _ENVIRONMENTS: Final = (".venv/", "venv/")
@@ -68,7 +57,7 @@ def choose_architectures(
     Raises FailedPrecondition if uv supports none of the architectures.
     """
     own = {normalize_architecture(each.architecture) for each in compiled}
-    eligible = _eligible_nodes(nodes, specs)
+    eligible = list_eligible_nodes(nodes, specs)
     found: dict[str, list[str]] = {}
     glibc: dict[str, list[int]] = {}
     for node in [node for node in eligible if node.description.platform.architecture in own] or eligible:
@@ -85,17 +74,6 @@ def choose_architectures(
     return TargetArchitectures(names, services, {each: min(glibc[each]) for each in names})
 
 
-def choose_image_platform(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -> str:
-    """Return the ``--platform`` to build a Dockerfile for, or an empty string if this host's architecture will do."""
-    named = [normalize_architecture(each.architecture) for spec in specs for each in spec.task.placement.platforms]
-    found = [node.description.platform.architecture for node in _eligible_nodes(nodes, specs, "docker")]
-    usable = sorted(filter(None, named or found))
-    if not usable or normalize_architecture(platform.machine()) in usable:
-        return ""
-    most_common = max(usable, key=usable.count)
-    return f"linux/{GO_ARCHITECTURES.get(most_common, most_common)}"
-
-
 def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], runtimes: Sequence[Path]) -> None:
     """Raise FailedPrecondition if a task could be assigned to a node whose release can't run it.
 
@@ -107,7 +85,7 @@ def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], run
         # Skip a confined process, because the scheduler never places one on a node that runs an earlier version.
         if is_confined(spec.task) or not (is_static or has_new_runtime):
             continue
-        if names := sorted(node.name for node in _eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):
+        if names := sorted(node.name for node in list_eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):
             needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
             more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
             error = FailedPrecondition(
@@ -142,7 +120,7 @@ def check_command_executables(
         path = (built if built is not None and name in files else directory) / name
         if "/" not in executable or name.startswith(("/", "..")) or not os.path.isfile(path):
             continue
-        node_architectures = {node.description.platform.architecture for node in _eligible_nodes(nodes, (spec,))}
+        node_architectures = {node.description.platform.architecture for node in list_eligible_nodes(nodes, (spec,))}
         if name not in files:
             reason, hint = "is not included in the upload", _INCLUDE_HINT.format(name)
             if name.startswith(_ENVIRONMENTS):
@@ -178,21 +156,3 @@ def _find_command_executable(container: ContainerSpec) -> str:
         except ValueError:  # Leave it to the shell to report an unterminated quote.
             return ""
     return next((arg for arg in argv if arg not in _COMMAND_PREFIXES and "=" not in arg), "")
-
-
-def _eligible_nodes(nodes: Sequence[Node], specs: Sequence[ServiceSpec], driver: str = _DRIVER) -> Sequence[Node]:
-    """Return the nodes that can run tasks of any of the services, ignoring filters that no node passes."""
-    capable = [node for node in nodes if driver in node.description.drivers and not node.status.archived] or nodes
-    return [
-        node for node in capable if any(_placement_allows_node(spec.task.placement, node) for spec in specs)
-    ] or capable
-
-
-def _placement_allows_node(placement: Placement, node: Node) -> bool:
-    named = {normalize_architecture(each.architecture) for each in placement.platforms}
-    if named and not named & {"", node.description.platform.architecture}:
-        return False
-    try:
-        return satisfies_all_constraints(node, parse_constraints(placement.constraints))
-    except ValueError:  # The invalid constraint is reported when the service is created.
-        return True

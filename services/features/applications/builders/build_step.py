@@ -26,7 +26,7 @@ from threading import Event
 from typing import Final
 
 from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES, contains_credentials
-from swarmbus.features.applications.builders.source_files import check_files, copy_files, walk_files
+from swarmbus.features.applications.builders.source_files import check_files, copy_files
 from swarmbus.features.applications.builders.toolchain import (
     APP_DIR,
     CREDENTIAL_NAME,
@@ -36,7 +36,7 @@ from swarmbus.features.applications.builders.toolchain import (
     Toolchain,
 )
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files
+from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
 
 TIMEOUT_S: Final = 3600.0
 """The time limit for each build command."""

@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.builders.architectures import GO_ARCHITECTURES
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.go import GO_MOD, GoProgram, list_go_programs
@@ -21,6 +20,7 @@ from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.source_tree import find_source_files, read_optional_text
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.images.platforms import GO_ARCHITECTURES
 
 DISABLE_VARIABLE: Final = "DISABLE_GO"
 TIMEOUT_S: Final = 60.0

@@ -22,13 +22,13 @@ from swarmbus.features.applications.builders.node.language import prepare_node
 from swarmbus.features.applications.builders.python.package_changes import names_only_known_packages
 from swarmbus.features.applications.builders.python.toolchain import prepare_python
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.features.applications.builders.toolchain import PLACEHOLDER, BuildRequest, Language, Toolchain
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
+from swarmbus.operations.packages.build_cache import walk_files
 
 LANGUAGES: Final[tuple[Language, ...]] = (prepare_node, prepare_go, prepare_python)
 """The supported languages. In each phase of a build, their commands run in this order."""

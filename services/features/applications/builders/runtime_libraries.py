@@ -13,11 +13,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.binaries import select_binaries
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.runtime.host.executable_headers import read_elf_requirements
-from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, walk_files
 from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY
 from swarmbus.operations.packages.conda_runtimes import CondaRecipe, CondaSelection
 from swarmbus.operations.packages.downloads import CONDA_HINT

@@ -15,7 +15,7 @@ import shutil
 import stat
 import subprocess
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -30,6 +30,7 @@ from swarmbus.features.applications.builders.sensitive_files import (
 from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.node_workspaces import read_workspace_members
 from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.operations.packages.build_cache import walk_files
 
 BYTES_MAX: Final = 4 << 30
 FILES_MAX: Final = 100_000
@@ -217,15 +218,6 @@ def _list_included_files(directory: Path, name: str) -> Iterator[str]:
         yield from walk_files(path, "" if clean == "." else f"{clean}/")
     else:
         yield clean
-
-
-def walk_files(directory: Path, prefix: str = "", without: Container[str] = ()) -> Iterator[str]:
-    """Yield the paths of all files and symlinks under a directory, skipping subdirectories named in ``without``."""
-    for entry in os.scandir(directory):
-        if not entry.is_dir(follow_symlinks=False):
-            yield prefix + entry.name
-        elif entry.name not in without:
-            yield from walk_files(Path(entry.path), f"{prefix}{entry.name}/", without)
 
 
 def _find_file_problem(directory: Path, name: str) -> Problem | None:

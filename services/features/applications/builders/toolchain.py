@@ -12,13 +12,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from threading import Event
 from typing import Final
 
 from msgspec import Struct, field
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.kit.runtime.clock import Clock
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
 
 APP_DIR: Final = "SWARMBUS_APP_DIR"
 """The variable that names the directory with the application's files, in a build and in a task."""
@@ -59,7 +58,7 @@ class BuildCommand(Struct, frozen=True):
     """A command to try if this one fails or doesn't apply. If both fail, the first failure is reported."""
 
 
-class BuildRequest(Struct, frozen=True, kw_only=True):
+class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
     """An application to build."""
 
     directory: Path
@@ -73,15 +72,8 @@ class BuildRequest(Struct, frozen=True, kw_only=True):
     """The application's variables, which build commands receive."""
     start_commands: Sequence[str] = ()
     """The command line of each service that runs the application."""
-    cache: Path
-    """The directory in which a language can create its own cache directory."""
-    clock: Clock
     choose_architectures: Callable[[], TargetArchitectures]
     """Returns the architectures to build for. Raises FailedPrecondition if none of the nodes has a supported one."""
-    report: Callable[[str], None]
-    """Prints a progress message."""
-    canceled: Event = field(default_factory=Event)
-    """Set when the deployment is interrupted, which stops the running build command."""
 
     def is_set(self, variable: str) -> bool:
         """Return whether a variable of the application, such as ``DISABLE_NODE``, is turned on."""

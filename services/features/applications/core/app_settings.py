@@ -13,13 +13,14 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.detection.python import (
     HOSTS_VARIABLE,
     KEY_VARIABLE,
     OVERRIDE_VARIABLE,
     WHITENOISE_VARIABLE,
 )
-from swarmbus.features.releases.records import Fixable, HintScope, ReleaseStatus, SettingsReport
+from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -251,15 +252,3 @@ def judge_debug_page(spec: ServiceSpec, response: bytes) -> SettingsReport | Non
     else:
         return None
     return SettingsReport(service=name, dangers=(danger,), remedy=fix, hints=(fix,))
-
-
-def format_reports(status: ReleaseStatus) -> Iterator[str]:
-    """Yield the lines that end a command's output. The dangers come last."""
-    reports = [each for each in status.settings if each.service not in status.undone]
-    yield from (f"warning: {warning}" for each in reports for warning in each.warnings)
-    for report in (each for each in reports if each.dangers):
-        yield f"\nWARNING: {report.service} is not safe to expose"
-        yield from (f"  - {danger}" for danger in report.dangers)
-        hints = [f"  hint: {hint}" for hint in report.hints]
-        printed = {note for each in status.errors if each.service == report.service for note in each.notes}
-        yield from ["  hint: the steps under the error above fix this too"] if hints and {*hints} <= printed else hints

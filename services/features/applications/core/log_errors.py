@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.detection.needs.model import DatabaseKind
 from swarmbus.features.applications.detection.needs.variable_names import is_variable_name
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 
 MISSING_VARIABLES_MAX: Final = 20
 

@@ -8,16 +8,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from swarmbus.features.applications.core import log_errors
-from swarmbus.features.applications.core.recipes import RECIPE_KINDS, format_recipe_command
+from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.features.applications.core.recipes import format_recipe_command
 from swarmbus.features.applications.core.setup.model import FIXABLE_DATABASES
-from swarmbus.features.applications.detection.needs.model import DatabaseKind
 from swarmbus.features.applications.detection.needs.variable_names import (
     find_database_field,
     is_generated_secret,
     map_database_variables,
 )
 from swarmbus.features.releases.core.attachments import Attachment, list_attachments
-from swarmbus.features.releases.records import Fixable, HintScope
+from swarmbus.features.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
+from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
+from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import (
@@ -29,8 +31,6 @@ from swarmbus.kit.model.workloads.app_variables import (
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 
-SEARCHED_LINES: Final = 200
-"""The number of log lines to search. A traceback, or a server's shutdown messages, can follow the decisive line."""
 LINE_LENGTH_MAX: Final = 1000
 _TITLES: Final = {
     DatabaseKind.POSTGRES: "PostgreSQL",
@@ -69,6 +69,17 @@ _URL_REMEDIES: Final = {
 }
 """The errors that another form of a PostgreSQL URL fixes, each with its explanation and that form."""
 _PYTHON_SERVER: Final = re.compile(r"\b(?:python3?|gunicorn|uvicorn|hypercorn|waitress-serve|flask|fastapi)\b")
+_INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$| {4,}[~^]+$")
+"""Matches a stack frame inside Node.js, or the markers below a line of a Python traceback."""
+_PACKAGE_DIRECTORY: Final = re.compile(r'(?<=^  File ")/\S*/(?=site-packages/)')
+
+
+def is_internal_frame(line: str) -> bool:
+    return len(line) <= LINE_LENGTH_MAX and bool(_INTERNAL_FRAME.match(line))
+
+
+def shorten_package_path(line: str) -> str:
+    return _PACKAGE_DIRECTORY.sub(".../", line)
 
 
 def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = HintScope()) -> list[str]:

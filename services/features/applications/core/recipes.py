@@ -7,9 +7,8 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from swarmbus.features.applications.detection.needs.model import DatabaseKind
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 
-RECIPE_KINDS: Final = (DatabaseKind.MYSQL, DatabaseKind.MONGODB)
 _PORTS: Final = {DatabaseKind.MYSQL: "3306", DatabaseKind.MONGODB: "27017"}
 
 

@@ -17,7 +17,7 @@ from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import escape_template
+from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
 from swarmbus.kit.model.workloads.persistent_paths import split_links
 from swarmbus.spec.stack.scaling import render_scaling_keys
 from swarmbus.spec.stack.stack_part import list_service_extensions
@@ -25,7 +25,6 @@ from swarmbus.spec.text_files import read_user_file
 
 PROCFILE: Final = "Procfile"
 WEB: Final = "web"
-RELEASE: Final = "release"
 BUILD: Final = "build"
 """The line with this name is the build command, not a process."""
 _PROCFILE_HEADER: Final = "# The commands are in the Procfile, or are detected if there is none.\n"

@@ -9,8 +9,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.setup.model import DatabaseSetup, KnownDatabase
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.features.databases.core import attaching, definitions
 from swarmbus.features.databases.core.declarations import NOUN, URL_PREFIXES, choose_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
@@ -22,6 +20,7 @@ from swarmbus.features.databases.workflows.attachments import check_running, fet
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
 from swarmbus.features.releases.core.attachments import AttachmentRequest
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup, KnownDatabase
 from swarmbus.features.releases.workflows.planning.providers import DatabaseSetupPlan, StackState
 from swarmbus.kit.errors import Conflict, InvalidArgument
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names

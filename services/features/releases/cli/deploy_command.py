@@ -18,12 +18,12 @@ from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import is_isolated_from_host
 from swarmbus.client.parsing import parse_duration_s
-from swarmbus.features.applications.core.app_settings import format_reports
-from swarmbus.features.applications.workflows.checks.settings_check import has_django_server
-from swarmbus.features.applications.workflows.data import unsaved_databases
-from swarmbus.features.applications.workflows.data.saved_databases import save_databases, select_replaced_by_plan
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.task_data_part import (
+    save_replaced_data,
+)
 from swarmbus.features.releases.workflows.planning.apply import (
     with_failed_jobs,
 )
@@ -37,12 +37,14 @@ from swarmbus.features.releases.workflows.planning.plan import (
     format_whole_difference,
 )
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
+from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
 from swarmbus.kit.errors import (
     SwarmError,
 )
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.spec.stack.file import StackFile
@@ -119,8 +121,9 @@ async def report_outcome(
 async def report_settings(deployment: Deployment, stack: str) -> None:
     """Print the warnings about a server's settings, which only the next command to run may follow."""
     note = deployment.context.output.print_to_stderr
-    if not deployment.options.wait and deployment.number and await has_django_server(deployment.context, stack):
-        note(f"warning: debug mode was not checked yet; when the release has finished, run `swarmctl why {stack}`")
+    if not deployment.options.wait and deployment.number:
+        for part in load_parts(ReleaseChecksPart):
+            await part.warn_if_unchecked(deployment.context, stack)
     for line in format_reports(deployment.status):
         note(line)
 
@@ -154,11 +157,8 @@ async def show_plan(
 
     file, plan = await plan_stack(context, file, options)
     if flags.for_dashboard and await context.get_role() is not UserRole.VIEWER:
-        found = await unsaved_databases.search_services(context, await list_stack_services(context, file.name))
-        replaced, paths = select_replaced_by_plan(found, plan), file.persistent_paths
-        await save_databases(
-            context, file.name, replaced, carried=paths, may_drop=options.drops_settings, is_dry_run=True
-        )
+        services = await list_stack_services(context, file.name)
+        await save_replaced_data(context, file, plan, services, may_drop=options.drops_settings, is_dry_run=True)
     if plan.effects is None:
         context.output.print_to_stderr(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"

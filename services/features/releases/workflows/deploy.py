@@ -12,15 +12,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.applications.core.app_settings import format_reports
-from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
-from swarmbus.features.applications.workflows.source.directory_deploy import (
-    check_app_name,
-    deploy_app,
-    load_app_directory,
-    roll_back,
-)
 from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning.apply import with_failed_jobs
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
@@ -35,7 +28,6 @@ from swarmbus.features.releases.workflows.stack.options import (
     parse_failure_action,
     read_stack_file,
 )
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.progress import Progress
@@ -45,7 +37,7 @@ from swarmbus.operations.context import CallbackReporter, Context, ProgressCallb
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
 
 StrPath = str | os.PathLike[str]
-_AS_BEFORE = "as-before"
+AS_BEFORE = "as-before"
 
 
 class DeployChange(Value, frozen=True, kw_only=True):
@@ -102,7 +94,7 @@ async def deploy_stack(
     wait: bool = True,
     timeout_s: float | None = None,
     stable_s: float | None = None,
-    check_path: str | None = _AS_BEFORE,
+    check_path: str | None = AS_BEFORE,
     failure_action: Literal["rollback", "pause"] = "pause",
     drop_settings: bool = False,
     progress: ProgressCallback | None = None,
@@ -119,121 +111,42 @@ async def deploy_stack(
     invalid file or option, and Conflict if another client changes a service during the deployment.
     """
     options = replace(
-        _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
-        check_path=None if check_path == _AS_BEFORE else parse_check_path(check_path, "check_path"),
+        build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
+        check_path=None if check_path == AS_BEFORE else parse_check_path(check_path, "check_path"),
         rolls_back=parse_failure_action(failure_action, "failure_action"),
         drops_settings=drop_settings,
         allows_unset_variables=allow_unset_variables,
-        env_files=_to_absolute_paths(env_files),
+        env_files=to_absolute_paths(env_files),
         profiles=(profiles,) if isinstance(profiles, str) else tuple(profiles),
         prune=prune,
-        resolve_image=_check_resolve_mode(resolve_image),
+        resolve_image=check_resolve_mode(resolve_image),
         with_registry_auth=with_registry_auth,
         wait=wait and not dry_run,
     )
     inline = [] if content is None else [(str(Path.cwd() / "<content>"), content)]
-    deployment = _create_deployment(client, options, progress)
+    deployment = create_api_deployment(client, options, progress)
     async with report_rejection(deployment, "" if dry_run else options.name):
-        sources = [await asyncio.to_thread(read_stack_file, str(path)) for path in _to_absolute_paths(files)] + inline
+        sources = [await asyncio.to_thread(read_stack_file, str(path)) for path in to_absolute_paths(files)] + inline
     if not sources:
         raise InvalidArgument.at("files", "must name a stack file", hint="pass a path, or the file's text as content")
     if not dry_run:
-        return await _build_deploy_result(deployment, await deploy_sources(deployment, sources))
+        return await build_deploy_result(deployment, await deploy_sources(deployment, sources))
     file = await load_stack(deployment.context, sources, options)
     _, plan = await plan_stack(deployment.context, file, options)
-    return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+    return await build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
 
 
-@Workflow
-@old_names(take_over="replace_existing")
-async def deploy_directory(
-    client: Client,
-    directory: StrPath,
-    *,
-    name: str | None = None,
-    environment: Mapping[str, str] | None = None,
-    env_files: StrPath | Sequence[StrPath] = (),
-    allow_unset_variables: bool = False,
-    prune: bool = False,
-    resolve_image: Literal["always", "changed", "never"] = "always",
-    with_registry_auth: bool = False,
-    replace_existing: bool = False,
-    setup: bool = False,
-    ttl_s: float | None = None,
-    rollback: bool | str = False,
-    dry_run: bool = False,
-    wait: bool = True,
-    timeout_s: float | None = None,
-    stable_s: float | None = None,
-    check_path: str | None = _AS_BEFORE,
-    failure_action: Literal["rollback", "pause"] = "rollback",
-    drop_settings: bool = False,
-    progress: ProgressCallback | None = None,
-) -> DeployResult:
-    """Deploy a directory with a Procfile or stack file as ``swarmctl deploy`` does, and wait until it converges.
-
-    ``replace_existing`` replaces a different application that has the same name. With ``rollback``, nothing is
-    uploaded: True restores the previous release, and a string restores the release with that number or version name.
-    ``setup`` first provides the databases, variables, migration, and volume that the application lacks.
-    The other options and the errors are the same as for ``deploy_stack``.
-    """
-    path = await asyncio.to_thread(Path.resolve, _to_absolute_paths(directory)[0])
-    if not path.is_dir():
-        raise InvalidArgument.at("directory", "must be a directory", str(path))
-    if name is not None:
-        check_app_name(name)
-    if rollback == "":
-        raise InvalidArgument.at("rollback", "must be a version or True")
-    if rollback and (prune or replace_existing or setup or dry_run or ttl_s is not None):
-        raise InvalidArgument.at(
-            "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
-        )
-    options = replace(
-        _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
-        check_path=None if check_path == _AS_BEFORE else parse_check_path(check_path, "check_path"),
-        rolls_back=parse_failure_action(failure_action, "failure_action"),
-        drops_settings=drop_settings,
-        env_files=_to_absolute_paths(env_files),
-        allows_unset_variables=allow_unset_variables,
-        prune=prune,
-        resolve_image=_check_resolve_mode(resolve_image),
-        with_registry_auth=with_registry_auth,
-        take_over=replace_existing,
-        wait=wait and not dry_run,
-    )
-    deployment = _create_deployment(client, options, progress)
-    if rollback:
-        return await _build_deploy_result(
-            deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
-        )
-    offer = SetupOffer(is_accepted=setup, command="deploy_directory(..., setup=True)")
-    if dry_run:
-        file, _ = await load_app_directory(deployment.context, path, options, offer, is_dry_run=True)
-        _, plan = await plan_stack(deployment.context, file, options)
-        plan = replace(plan, provided=(*offer.planned_steps, *plan.provided))
-        return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
-    try:
-        result = await _build_deploy_result(deployment, await deploy_app(deployment, path, offer))
-    except SwarmError as error:
-        if reminder := offer.format_reminder(has_failed=True):
-            error.add_note(reminder)
-        raise
-    if reminder := offer.format_reminder(has_failed=False):
-        deployment.context.output.print_to_stderr(reminder)
-    return result
-
-
-def _check_resolve_mode(mode: str) -> str:
+def check_resolve_mode(mode: str) -> str:
     if mode not in {ALWAYS, CHANGED, NEVER}:
         raise InvalidArgument.at("resolve_image", f"must be {ALWAYS}, {CHANGED}, or {NEVER}", str(mode))
     return mode
 
 
-def _to_absolute_paths(paths: StrPath | Iterable[StrPath]) -> tuple[Path, ...]:
+def to_absolute_paths(paths: StrPath | Iterable[StrPath]) -> tuple[Path, ...]:
     return tuple(Path(each).absolute() for each in ((paths,) if isinstance(paths, str | os.PathLike) else paths))
 
 
-def _build_deploy_options(
+def build_deploy_options(
     name: str | None,
     environment: Mapping[str, str] | None,
     ttl_s: float | None,
@@ -264,12 +177,12 @@ class _ProgressObserver(DeploymentObserver):
         return report_progress
 
 
-def _create_deployment(client: Client, options: DeployOptions, progress: ProgressCallback | None) -> Deployment:
+def create_api_deployment(client: Client, options: DeployOptions, progress: ProgressCallback | None) -> Deployment:
     reporter = CallbackReporter(progress)
     return Deployment(Context(client, reporter), options, _ProgressObserver(reporter))
 
 
-async def _build_deploy_result(deployment: Deployment, plan: DeploymentPlan) -> DeployResult:
+async def build_deploy_result(deployment: Deployment, plan: DeploymentPlan) -> DeployResult:
     """Return the result, or raise the error if a service did not converge."""
     for line in format_reports(deployment.status):
         deployment.context.output.print_to_stderr(line)

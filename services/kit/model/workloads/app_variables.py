@@ -45,6 +45,8 @@ FIXED_PORT: Final = "FIXED_PORT"
 LISTEN_ON_ALL: Final = "LISTEN_ON_ALL_ADDRESSES"
 """The variable that makes a Node.js or Python server listen on all addresses, although its code names a loopback address."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
+RELEASE: Final = "release"
+"""The name of the job that runs before the other processes of each version."""
 
 
 def is_app_process(spec: ServiceSpec) -> bool:

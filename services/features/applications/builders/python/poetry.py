@@ -14,11 +14,11 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from swarmbus.features.applications.builders.python.distributions import Target
 from swarmbus.features.applications.builders.python.extras import Extra
 from swarmbus.features.applications.builders.python.project_files import PYPROJECT, get_table, read_pyproject_table
 from swarmbus.features.applications.builders.python.requirements_file import RequirementList, parse_requirement
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
+from swarmbus.operations.packages.python_target import Target
 
 
 class _Dependency(NamedTuple):

@@ -17,12 +17,7 @@ import msgspec
 from msgspec.structs import replace
 from packaging.utils import canonicalize_name
 
-from swarmbus.features.applications.builders.python.distributions import (
-    Package,
-    PackageFile,
-    Target,
-    list_locked_packages,
-)
+from swarmbus.features.applications.builders.python.distributions import Package, PackageFile, list_locked_packages
 from swarmbus.features.applications.builders.python.drivers import list_driver_limits
 from swarmbus.features.applications.builders.python.extras import Extra
 from swarmbus.features.applications.builders.python.package_changes import read_package_changes
@@ -51,6 +46,7 @@ from swarmbus.features.applications.builders.python.workspace import METADATA_FI
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import UvFailed
 
 UNUSABLE_PACKAGES_MAX: Final = 25

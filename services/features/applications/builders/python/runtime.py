@@ -20,12 +20,7 @@ from msgspec.structs import replace
 from packaging.utils import canonicalize_name
 
 from swarmbus.features.applications.builders.binaries import find_system_requirements
-from swarmbus.features.applications.builders.python.distributions import (
-    Package,
-    Target,
-    get_host_architecture,
-    select_wheel,
-)
+from swarmbus.features.applications.builders.python.distributions import Package, get_host_architecture, select_wheel
 from swarmbus.features.applications.builders.python.django_hook import build_django_hook
 from swarmbus.features.applications.builders.python.drivers import Addition, list_driver_additions
 from swarmbus.features.applications.builders.python.fixed_port import build_port_hook
@@ -46,12 +41,12 @@ from swarmbus.features.applications.builders.python.unusable_packages import (
 )
 from swarmbus.features.applications.builders.python.workspace import Workspace, hash_path
 from swarmbus.features.applications.builders.runtime_libraries import SUPPLIED_LIBRARIES
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.features.applications.detection.python import WHITENOISE_VARIABLE, find_supplied_servers
 from swarmbus.kit.errors import InvalidArgument, Unavailable
-from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files
+from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
 from swarmbus.operations.packages.interpreter_sources import MIRROR_HINT, ensure_node_interpreter
 from swarmbus.operations.packages.interpreters import Interpreter
+from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import UvFailed
 
 _LAYOUT: Final = 2

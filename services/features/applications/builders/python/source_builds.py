@@ -14,10 +14,9 @@ from typing import Final
 
 from swarmbus.features.applications.builders.python.distributions import Package
 from swarmbus.features.applications.builders.python.workspace import Workspace, hash_path
-from swarmbus.features.applications.builders.source_files import walk_files
 from swarmbus.features.applications.builders.toolchain import APP_DIR
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
-from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, walk_files
 from swarmbus.operations.packages.interpreters import Interpreter
 
 _LAYOUT: Final = 1

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.builders.python.distributions import Target, get_host_architecture
+from swarmbus.features.applications.builders.python.distributions import get_host_architecture
 from swarmbus.features.applications.builders.python.django import list_django_commands, warn_about_static_files
 from swarmbus.features.applications.builders.python.drivers import list_driver_needs
 from swarmbus.features.applications.builders.python.extras import (
@@ -51,6 +51,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     PYTHON_PACKAGE_CHANGES,
     PYTHON_PACKAGES_DATE,
 )
+from swarmbus.operations.packages.python_target import Target
 
 _LISTED_MAX: Final = 5
 _LOCK_COMMANDS: Final = {

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.builders.python.distributions import Target
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.packages.python_target import Target
 
 DETAIL_LINES_MAX: Final = 6
 _NODES_LISTED_MAX: Final = 5

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.version import InvalidVersion, Version
 
-from swarmbus.features.applications.builders.python.distributions import Package, Target, select_wheel
+from swarmbus.features.applications.builders.python.distributions import Package, select_wheel
 from swarmbus.features.applications.builders.python.package_date import compute_newest_minor
 from swarmbus.features.applications.builders.python.pipenv import read_pipenv_python_version
 from swarmbus.features.applications.builders.python.poetry import parse_constraint
@@ -25,16 +25,16 @@ from swarmbus.features.applications.builders.python.resolver import Resolver
 from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.operations.packages.interpreter_sources import (
+    DEFAULT_MINOR,
     MIRROR_HINT,
     OLDEST_MINOR,
     ensure_app_interpreter,
     find_app_interpreter,
 )
 from swarmbus.operations.packages.interpreters import Interpreter
+from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import UvFailed
 
-DEFAULT_MINOR: Final = 14
-"""Python 3.14 is preferred. It is a constant so that every computer selects the same version for an application."""
 VERSION_VARIABLE: Final = "PYTHON_VERSION"
 _OLD_CODE_MINOR: Final = 9
 """Python 3.9 is the last version with the aliases, such as ``collections.Mapping``, that code for Python 2 uses."""

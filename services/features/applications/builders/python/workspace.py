@@ -20,9 +20,9 @@ from swarmbus.features.applications.builders.python.project_files import (
     find_workspace_root,
     read_pyproject_table,
 )
-from swarmbus.features.applications.builders.source_files import copy_files, list_source_files, walk_files
+from swarmbus.features.applications.builders.source_files import copy_files, list_source_files
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.operations.packages.build_cache import compute_cache_key, hash_files
+from swarmbus.operations.packages.build_cache import compute_cache_key, hash_files, walk_files
 from swarmbus.operations.packages.uv import UvFailed, run_uv
 
 METADATA_FILES: Final = (PYPROJECT, "setup.py", "setup.cfg")

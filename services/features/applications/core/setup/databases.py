@@ -13,17 +13,18 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.core.recipes import RECIPE_KINDS, format_recipe_command, format_recipe_steps
-from swarmbus.features.applications.core.setup.model import (
-    AppState,
+from swarmbus.features.applications.core.recipes import format_recipe_command, format_recipe_steps
+from swarmbus.features.applications.core.setup.model import AppState, SetupItem, format_env_command
+from swarmbus.features.applications.detection.needs.data_risks import is_remote_address, list_address_variables
+from swarmbus.features.applications.detection.needs.model import AppNeeds
+from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
+from swarmbus.features.releases.core.database_needs import (
+    RECIPE_KINDS,
+    DatabaseKind,
+    DatabaseNeed,
     DatabaseSetup,
     KnownDatabase,
-    SetupItem,
-    format_env_command,
 )
-from swarmbus.features.applications.detection.needs.data_risks import is_remote_address, list_address_variables
-from swarmbus.features.applications.detection.needs.model import AppNeeds, DatabaseKind, DatabaseNeed
-from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
 
 ENGINE_NAMES: Final = {

@@ -7,27 +7,10 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
-from swarmbus.features.releases.records import Fixable
+from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseSetup, KnownDatabase
 
 FIXABLE_DATABASES: Final = {DatabaseKind.POSTGRES: Fixable.POSTGRES, DatabaseKind.REDIS: Fixable.REDIS}
-
-
-class KnownDatabase(NamedTuple):
-    """A managed database that exists, or that the deployment creates anyway."""
-
-    name: str
-    kind: DatabaseKind
-    prefix: str = ""
-    """The prefix of its variables, or an empty string if the application isn't attached to it."""
-    variables: tuple[str, ...] = ()
-    """The names of the variables that the attachment sets."""
-    is_own: bool = False
-    """Whether it belongs to the application's stack."""
-    is_trusted: bool = False
-    """Whether it can be attached without the user naming it. An operator may have prepared one for an admin."""
-    is_for_preview: bool = False
-    """Whether the deployment of a preview creates it, or attaches a database of the preview in its place."""
 
 
 class AppState(NamedTuple):
@@ -72,15 +55,6 @@ class AppState(NamedTuple):
     def has_unused_volume(self) -> bool:
         """Whether it has volumes, and this deployment mounts none, as after ``stack rm``."""
         return self.has_volumes and not (self.persistent_paths or self.has_mounts)
-
-
-class DatabaseSetup(NamedTuple):
-    """A database to attach, which is first created unless it exists."""
-
-    name: str
-    need: DatabaseNeed
-    prefix: str = ""
-    """The prefix of an existing attachment, which only gets more variables."""
 
 
 class SetupItem(NamedTuple):

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.databases import names_sqlite_file, plan_databases
 from swarmbus.features.applications.core.setup.model import (
     FIXABLE_DATABASES,
@@ -30,7 +31,6 @@ from swarmbus.features.applications.detection.needs.model import (
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT
-from swarmbus.features.releases.records import Fixable
 from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 

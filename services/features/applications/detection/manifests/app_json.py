@@ -22,8 +22,8 @@ from swarmbus.features.applications.detection.manifests.fields import (
     list_tables,
 )
 from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest, DeclaredVariable
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.features.applications.detection.source_tree import read_json_object
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.kit.errors import InvalidArgument
 
 APP_JSON: Final = "app.json"

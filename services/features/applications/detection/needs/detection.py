@@ -12,17 +12,12 @@ from swarmbus.features.applications.detection.needs.fixed_addresses import (
     warn_about_fixed_port,
 )
 from swarmbus.features.applications.detection.needs.go import detect_go_needs
-from swarmbus.features.applications.detection.needs.model import (
-    UNKNOWN_SITE,
-    AppNeeds,
-    DatabaseNeed,
-    Site,
-    VariableNeed,
-)
+from swarmbus.features.applications.detection.needs.model import UNKNOWN_SITE, AppNeeds, Site, VariableNeed
 from swarmbus.features.applications.detection.needs.node import detect_node_needs
 from swarmbus.features.applications.detection.needs.python import detect_python_needs
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.needs.variable_reads import has_address
+from swarmbus.features.releases.core.database_needs import DatabaseNeed
 
 
 def detect_needs(

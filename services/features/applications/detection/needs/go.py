@@ -13,7 +13,7 @@ from swarmbus.features.applications.detection.command_tokens import list_command
 from swarmbus.features.applications.detection.go import GO_MOD, list_go_programs
 from swarmbus.features.applications.detection.needs.compose_hints import list_compose_databases
 from swarmbus.features.applications.detection.needs.data_risks import list_remote_kinds
-from swarmbus.features.applications.detection.needs.model import AppNeeds, DatabaseKind
+from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.needs.source_text import read_server_files, read_source_text
 from swarmbus.features.applications.detection.needs.sqlite_paths import list_sqlite_files
 from swarmbus.features.applications.detection.needs.variable_names import find_database_field, find_host_template
@@ -28,6 +28,7 @@ from swarmbus.features.applications.detection.needs.variable_reads import (
 )
 from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: r"github\.com/(?:jackc/pgx|lib/pq|go-pg/pg|uptrace/bun/driver/pgdriver)|gorm\.io/driver/postgres",

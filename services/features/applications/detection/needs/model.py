@@ -7,32 +7,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-
-class DatabaseKind(StrEnum):
-    POSTGRES = "postgres"
-    REDIS = "redis"
-    MYSQL = "mysql"
-    MONGODB = "mongodb"
-
-
-class DatabaseNeed(NamedTuple):
-    """A database server that an application uses."""
-
-    kind: DatabaseKind
-    source: str
-    """The evidence, as shown to the user, such as ``psycopg in requirements.txt``."""
-    variables: Mapping[str, str] = MappingProxyType({})
-    """The variables in which the application expects the address, each with a template for ``db attach --env``.
-
-    A template can contain ``{url}``, ``{host}``, ``{port}``, ``{name}``, ``{user}``, and ``{password}``. One without
-    them is a literal that selects this database, such as ``postgres`` for ``DB_ENGINE``. Empty if no name is known.
-    """
-    is_optional: bool = False
-    """Whether the application works without it, and loses no data, as with a cache or a driver that it doesn't use."""
-    name: str = ""
-    """The name in a manifest, which distinguishes several databases of one kind."""
-    major_version: int = 0
-    extensions: tuple[str, ...] = ()
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 
 class VariableRole(StrEnum):

@@ -16,7 +16,7 @@ from swarmbus.features.applications.detection.needs.data_paths import list_absol
 from swarmbus.features.applications.detection.needs.data_risks import list_remote_kinds
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.detection.needs.javascript_variables import find_variable_reads, remove_unused_text
-from swarmbus.features.applications.detection.needs.model import AppNeeds, DatabaseKind, VariableNeed, VariableRole
+from swarmbus.features.applications.detection.needs.model import AppNeeds, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.node_migrations import find_node_migration
 from swarmbus.features.applications.detection.needs.source_text import read_server_files, read_source_text
 from swarmbus.features.applications.detection.needs.sqlite_paths import (
@@ -35,6 +35,7 @@ from swarmbus.features.applications.detection.needs.variable_reads import (
 from swarmbus.features.applications.detection.node import PACKAGE_JSON, NodePackage, mentions_node, read_node_package
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.static_site import is_static_site
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL
 

@@ -10,14 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.applications.detection.needs.data_risks import list_remote_kinds
-from swarmbus.features.applications.detection.needs.model import (
-    AppNeeds,
-    DatabaseKind,
-    Migration,
-    Site,
-    VariableNeed,
-    VariableRole,
-)
+from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, Site, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.python_databases import (
     build_trial_variables,
     find_main_database,
@@ -43,6 +36,7 @@ from swarmbus.features.applications.detection.needs.python_tables import (
 from swarmbus.features.applications.detection.needs.python_values import NONE
 from swarmbus.features.applications.detection.needs.python_variables import find_production_variables, list_variables
 from swarmbus.features.applications.detection.python import WHITENOISE_VARIABLE, lacks_static_file_server
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 
 _MIGRATES: Final = re.compile(r"(?:manage\.py|django-admin|-m django) +migrate\b|\b(?:db|alembic|aerich)\b.* upgrade\b")
 _SETS_ALEMBIC_URL: Final = re.compile(

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from swarmbus.features.applications.detection.needs.data_risks import is_remote_address
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed
 from swarmbus.features.applications.detection.needs.python_evaluator import Evaluator
 from swarmbus.features.applications.detection.needs.python_program import OPTIONAL_SOURCE, SETTINGS_VARIABLE, Program
 from swarmbus.features.applications.detection.needs.python_values import NONE, ROOT, Value, collect_reads, walk_values
 from swarmbus.features.applications.detection.needs.variable_names import find_database_field, map_database_variables
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
 
 _DRIVERS: Final = {

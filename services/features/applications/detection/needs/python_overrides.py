@@ -6,19 +6,14 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from swarmbus.features.applications.detection.needs.model import (
-    DatabaseKind,
-    DatabaseNeed,
-    Site,
-    VariableNeed,
-    VariableRole,
-)
+from swarmbus.features.applications.detection.needs.model import Site, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.python_databases import build_trial_variables, receives_address
 from swarmbus.features.applications.detection.needs.python_evaluator import Evaluator
 from swarmbus.features.applications.detection.needs.python_program import Program
 from swarmbus.features.applications.detection.needs.python_values import NONE, Value, collect_reads, walk_values
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.python import HOSTS_VARIABLE, KEY_VARIABLE, OVERRIDE_VARIABLE
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 _TRIAL_HOST: Final = "trial.example.net"
 _DEVELOPMENT_HOST: Final = re.compile(r"[\w-]*|127\.0\.0\.1|0\.0\.0\.0|::1|host\.docker\.internal")

@@ -7,13 +7,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.detection.needs.model import DatabaseKind, DatabaseNeed, VariableNeed, VariableRole
+from swarmbus.features.applications.detection.needs.model import VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import (
     classify_variable,
     find_host_template,
     is_variable_name,
     map_database_variables,
 )
+from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 READS_MAX: Final = 1000
 _LIBPQ_VARIABLES: Final = {

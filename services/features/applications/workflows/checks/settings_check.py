@@ -14,10 +14,10 @@ import msgspec
 from swarmbus.features.applications import programs
 from swarmbus.features.applications.core import app_settings
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice
+from swarmbus.features.applications.workflows.checks.error_pages import fetch_debug_page
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.ports import can_request
 from swarmbus.features.releases.records import HintScope, SettingsReport
-from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
@@ -40,7 +40,9 @@ async def check_settings(
     context: Context, targets: Sequence[SettingsTarget], scope: HintScope
 ) -> tuple[SettingsReport, ...]:
     async with TaskOwner("settings") as owner:
-        checks = [owner.spawn(each.task_id, _check(context, each, scope)) for each in targets]
+        checks = [
+            owner.spawn(each.task_id, _check(context, each, scope)) for each in targets[: app_settings.SERVICES_MAX]
+        ]
         return tuple(filter(None, [await each for each in checks]))
 
 
@@ -52,11 +54,13 @@ async def fetch_host_advice(context: Context, target: SettingsTarget, scope: Hin
     return SettingsAdvice(target.service.spec, target.addresses, settings, scope)
 
 
-async def has_django_server(context: Context, stack: str) -> bool:
-    """Return whether the command of a service with a published port looks like that of Django."""
+async def warn_if_unchecked(context: Context, stack: str) -> None:
+    """Warn if the command of a service with a published port looks like that of Django."""
     with suppress(SwarmError):
-        return any(app_settings.has_django_command(each.spec) for each in await list_stack_services(context, stack))
-    return False
+        if any(app_settings.has_django_command(each.spec) for each in await list_stack_services(context, stack)):
+            context.output.print_to_stderr(
+                f"warning: debug mode was not checked yet; when the release has finished, run `swarmctl why {stack}`"
+            )
 
 
 async def _check(context: Context, target: SettingsTarget, scope: HintScope) -> SettingsReport | None:
@@ -71,7 +75,7 @@ async def _check(context: Context, target: SettingsTarget, scope: HintScope) -> 
         return None
     with suppress(TimeoutError, SwarmError):
         async with asyncio.timeout(_PAGE_TIMEOUT_S):
-            page = await http_check.fetch_debug_page(context.client, target.task_id, address)
+            page = await fetch_debug_page(context.client, target.task_id, address)
             report = app_settings.judge_debug_page(spec, page)
             return report or (SettingsReport(service=target.service.name) if settings.kind == "flask" else None)
     return None

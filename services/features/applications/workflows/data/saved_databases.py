@@ -39,7 +39,7 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import (
     print_warning,
 )
 from swarmbus.features.releases.records import PlanAction, ReleaseStep
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
+from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
@@ -73,12 +73,6 @@ def select_replaced(
     """Return the databases of the services that the steps change or remove."""
     changed = {each.name for each in steps if each.verb is not PlanAction.LEAVE}
     return [each for each in found if each.service.name in changed]
-
-
-def select_replaced_by_plan(found: Sequence[UnsavedDatabase], plan: DeploymentPlan) -> Sequence[UnsavedDatabase]:
-    """Like ``select_replaced``, but a rotation also replaces the tasks of unchanged services."""
-    rotates = any(each.verb == "rotate" for each in plan.payloads)
-    return found if rotates else select_replaced(found, plan.steps)
 
 
 async def save_databases(

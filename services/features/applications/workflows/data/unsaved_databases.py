@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from swarmbus.features.releases.records import Fixable, HintScope
+from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, SEARCH_DATABASES_COMMAND

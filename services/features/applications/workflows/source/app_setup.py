@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.packaging import mask_variables
 from swarmbus.features.applications.core.build_hints import rewrite_hints, with_deploy_command
+from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import AppState, SetupItem, SetupPlan
 from swarmbus.features.applications.core.setup.old_packages import format_date_hint, may_be_package_change
 from swarmbus.features.applications.core.setup.placeholders import RANDOM
@@ -32,7 +33,7 @@ from swarmbus.features.applications.detection.needs.model import Site
 from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.unsaved_databases import search_services
-from swarmbus.features.applications.workflows.source.declared_variables import SECRET_BYTES
+from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption
 from swarmbus.features.applications.workflows.source.package_hints import (
     PythonSource,
@@ -42,9 +43,8 @@ from swarmbus.features.applications.workflows.source.package_hints import (
 )
 from swarmbus.features.applications.workflows.source.setup_state import collect_environment, fetch_app_state
 from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, find_site
-from swarmbus.features.releases.records import Fixable, VariableChanges
+from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
-from swarmbus.features.releases.workflows.deploying.variable_changes import check_variables
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
@@ -52,6 +52,7 @@ from swarmbus.features.releases.workflows.planning.providers import StackState, 
 from swarmbus.features.releases.workflows.previews.ttl import record_expiry, with_expiry
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.features.releases.workflows.stack.generated_secrets import SECRET_BYTES
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.users import UserRole

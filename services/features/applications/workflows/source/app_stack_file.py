@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.build_hints import complete_commands, rewrite_hints
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
-from swarmbus.features.applications.detection.procfile import RELEASE, render_stack_file
+from swarmbus.features.applications.detection.procfile import render_stack_file
 from swarmbus.features.applications.workflows.data.persistent_paths import add_persistent_paths
 from swarmbus.features.applications.workflows.source.app_detection import (
     AppDefinition,
@@ -25,16 +25,14 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
     define_manifest_app,
     without_remote_release,
 )
-from swarmbus.features.applications.workflows.source.declared_variables import (
-    add_declared_variables,
-    select_trusted_specs,
-)
+from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
 from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.planning.confinement import confine_native_processes
 from swarmbus.features.releases.workflows.planning.providers import list_attached_variables
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.generated_secrets import select_trusted_specs
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables, with_used_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PROGRAM,
@@ -47,7 +45,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES, RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES, RELEASE, RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context

@@ -14,18 +14,12 @@ from swarmbus.features.applications.detection.manifests.fields import format_rel
 from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest, DeclaredProcess
 from swarmbus.features.applications.detection.needs.data_risks import has_remote_url, is_remote_address
 from swarmbus.features.applications.detection.needs.detection import detect_needs
-from swarmbus.features.applications.detection.needs.model import DatabaseKind
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
-from swarmbus.features.applications.detection.procfile import (
-    BUILD,
-    PROCFILE,
-    RELEASE,
-    DeclaredCommands,
-    read_build_command,
-)
+from swarmbus.features.applications.detection.procfile import BUILD, PROCFILE, DeclaredCommands, read_build_command
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
+from swarmbus.features.releases.core.database_needs import DatabaseKind
 from swarmbus.kit.model.security.control_chars import replace_control_chars
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
+from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND
 
 
 def define_manifest_app(manifest: AppManifest) -> AppDefinition:

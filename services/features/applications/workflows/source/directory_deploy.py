@@ -20,24 +20,7 @@ from swarmbus.features.applications.workflows.source.app_detection import (
     read_app_definition,
 )
 from swarmbus.features.applications.workflows.source.app_setup import LoadedApp, SetupOffer
-from swarmbus.features.applications.workflows.source.app_stack_file import (
-    apply_app_manifest,
-    find_stack_file,
-    require_stack_name,
-)
-from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.deploying.deploy_output import (
-    format_app_summary,
-    format_plan_changes,
-    unexpanded_port_warnings,
-)
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
-from swarmbus.features.releases.workflows.planning.build import Programs
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollback.rollback_target import guess_stack_name, report_rejection
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack.app_source import (
+from swarmbus.features.applications.workflows.source.app_source import (
     compute_version_name,
     detect_app_origin,
     format_origin,
@@ -45,6 +28,23 @@ from swarmbus.features.releases.workflows.stack.app_source import (
     is_same_app,
     update_origin_label,
 )
+from swarmbus.features.applications.workflows.source.app_stack_file import (
+    apply_app_manifest,
+    find_stack_file,
+    require_stack_name,
+)
+from swarmbus.features.applications.workflows.source.summary import (
+    format_app_summary,
+    format_plan_changes,
+    unexpanded_port_warnings,
+)
+from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
+from swarmbus.features.releases.workflows.planning.build import Programs
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.features.releases.workflows.rollback.rollback_target import guess_stack_name, report_rejection
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     check_stack_name,
@@ -201,13 +201,13 @@ def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
 
 
 def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, programs: Programs) -> list[str]:
-    toolchains = [toolchain for each in programs.values() for toolchain in each.toolchains]
-    lines = [f"warning: {warning}" for each in toolchains for warning in each.warnings]
+    summaries = [summary for each in programs.values() for summary in each.summaries]
+    lines = [f"warning: {warning}" for each in programs.values() for warning in each.warnings]
     native = sum(each.folder is not None for each in file.builds.values())
     others = len(file.services) - native
     return [
         *lines,
-        format_app_summary(file.name, source, native, others, (each.summary for each in toolchains)),
+        format_app_summary(file.name, source, native, others, summaries),
         *format_plan_changes(plan, has_unbuilt_images=native < len(file.builds)),
     ]
 

@@ -18,7 +18,7 @@ from swarmbus.features.applications.builders.python.project_files import (
 from swarmbus.features.applications.core.setup.old_packages import choose_package_date
 from swarmbus.features.applications.detection.python import read_dependency_names
 from swarmbus.features.applications.detection.python_imports import find_missing_package, list_imported_packages
-from swarmbus.features.releases.workflows.stack.app_source import find_commit_date
+from swarmbus.features.applications.workflows.source.app_source import find_commit_date
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,

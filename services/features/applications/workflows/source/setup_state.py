@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
-from swarmbus.features.applications.workflows.source.declared_variables import retain_generated_secrets
 from swarmbus.features.applications.workflows.source.manifest_adoption import has_only_failed
 from swarmbus.features.releases.core.chosen_port import find_site, with_chosen_port
 from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
 from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
+from swarmbus.features.releases.workflows.stack.generated_secrets import retain_generated_secrets
 from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port

@@ -19,6 +19,8 @@ LONG_WORK_S: Final = 3600.0
 """The same limit while a job runs or an image is pulled. Heroku gives a release command as long."""
 _LONG_DELAY_S: Final = 30.0
 _DELAY_FACTOR_MAX: Final = 5.0
+SEARCHED_LINES: Final = 200
+"""The number of log lines to search. A traceback, or a server's shutdown messages, can follow the decisive line."""
 
 
 def get_chosen_watch_period(spec: ServiceSpec, plan: ReleasePlan) -> float | None:

@@ -15,7 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from typing import Any, Final, assert_never
 
@@ -46,6 +46,7 @@ from swarmbus.features.releases.records import (
 from swarmbus.features.releases.workflows.rollout.steps import PROGRESS_VERBS
 from swarmbus.kit.errors import Conflict, DeadlineExceeded, SwarmError
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import ServiceSpec
 
 PROMOTION_POLL_S: Final = 2.0
 
@@ -69,7 +70,13 @@ class ReleaseMachine:
     """One run of a release, until it finishes or awaits a promotion. Without ``verifies``, it only applies the steps."""
 
     def __init__(
-        self, plan: ReleasePlan, status: ReleaseStatus, precedent: Precedent, *, verifies: bool = True
+        self,
+        plan: ReleasePlan,
+        status: ReleaseStatus,
+        precedent: Precedent,
+        *,
+        verifies: bool = True,
+        has_settings: Callable[[ServiceSpec, ReleasePlan], bool] = lambda *_: False,
     ) -> None:
         self._plan = plan
         self._status = self._saved = status
@@ -96,6 +103,7 @@ class ReleaseMachine:
         self._removals = list(plan.removals)
         self._facts: events.Inspected | None = None
         self._is_undone = False
+        self._has_settings = has_settings
         self._has_checked_settings = False
         self._has_tried_backups = bool(self._stopped)
 
@@ -344,7 +352,7 @@ class ReleaseMachine:
                 return request
             if stack.is_undecided(self._status):
                 return self._observe(now, services)
-            if not self._has_checked_settings and (targets := stack.list_settings_targets()):
+            if not self._has_checked_settings and (targets := stack.list_settings_targets(self._has_settings)):
                 self._has_checked_settings = True  # Another snapshot follows, so a change in the meantime is noticed.
                 return events.CheckSettings(targets)
         stack.end_verification()

@@ -259,7 +259,7 @@ def _list_hints(address: PublishedAddress, result: HttpResult, *, is_old: bool) 
         yield f"warning: {address.service} requires HTTPS, so browsers can't open it on this port"
         yield "  hint: publish it on port 443 with `x-ingress: {host: NAME, tls: auto}` in a stack file"
     if result.status == HTTPStatus.BAD_REQUEST or result.rejected_host:
-        host = address.host.removeprefix("*")  # Django writes a wildcard as a leading dot.
+        host = address.host.removeprefix("*")  # Lists of allowed hosts write a wildcard as a leading dot.
         yield f"  hint: if the application restricts host names (ALLOWED_HOSTS), allow {host}"
     if result.is_error and not is_old:
         if result.reach is Reach.REFUSED:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.app_settings import SERVICES_MAX, may_run_django
 from swarmbus.features.releases.core.rollout import rollback
 from swarmbus.features.releases.core.rollout.baseline import list_previous_results, uses_rotated_object
 from swarmbus.features.releases.core.rollout.display import ProgressQueue
@@ -326,8 +325,10 @@ class StackProgress:
         found = (each.ports for each in self.services.values() if each.state is ServiceState.VERIFIED)
         return tuple(address for ports in found if ports is not None for address in ports.list_addresses())
 
-    def list_settings_targets(self) -> tuple[SettingsTarget, ...]:
-        """Return a running task of each service that may be a Django server, unless its tasks have failed."""
+    def list_settings_targets(
+        self, has_settings: Callable[[ServiceSpec, ReleasePlan], bool]
+    ) -> tuple[SettingsTarget, ...]:
+        """Return a running task of each service whose settings can be checked, unless its tasks have failed."""
         targets = (
             SettingsTarget(each.service, each.running_task, tuple(each.ports.list_addresses()))
             for each in self.services.values()
@@ -335,9 +336,9 @@ class StackProgress:
             and each.service is not None
             and each.ports is not None
             and each.running_task is not None
-            and may_run_django(each.service.spec, is_built=each.name in self._plan.built)
+            and has_settings(each.service.spec, self._plan)
         )
-        return tuple(targets)[:SERVICES_MAX]
+        return tuple(targets)
 
     def list_results(self, status: ReleaseStatus) -> tuple[tuple[str, int, int], ...]:
         """Return the current result of each port. A port that wasn't checked keeps its result from before the release."""

@@ -11,9 +11,6 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.features.applications.workflows.data import unsaved_databases
-from swarmbus.features.applications.workflows.data.carried_data import carry_data_over, check_excluded_data
-from swarmbus.features.applications.workflows.data.saved_databases import save_databases, select_replaced_by_plan
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
 from swarmbus.features.releases.records import (
@@ -28,6 +25,12 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
+from swarmbus.features.releases.workflows.deploying.task_data_part import (
+    TaskData,
+    TaskDataPart,
+    save_replaced_data,
+    warn_about_task_data,
+)
 from swarmbus.features.releases.workflows.planning import apply
 from swarmbus.features.releases.workflows.planning.build import (
     Programs,
@@ -56,6 +59,7 @@ from swarmbus.features.releases.workflows.rollout.steps import list_stack_servic
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
@@ -174,7 +178,7 @@ class Deployment:
         for provider in planner.providers:
             await provider.apply()
             plan = await apply.with_provided_ids(context, plan)
-        databases = await self._protect_data(file, plan, planner.snapshot.services)
+        found = await self._protect_data(file, plan, planner.snapshot.services)
         before, plan = plan, await apply.apply_stack_resources(context, file, plan)
         await self._report_warnings(plan)
         plan = await apply.with_failed_jobs(context, plan)
@@ -192,10 +196,11 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        await carry_data_over(context, file, databases, may_drop=self.options.drops_settings)
+        for data in found:
+            await data.carry_over(file, may_drop=self.options.drops_settings)
         is_applied = await self.release(release, release_job=find_release_job(file))
         if app is not None and self.options.wait:
-            await unsaved_databases.warn_after_deployment(context, file.name, app.hint_scope)
+            await warn_about_task_data(context, file.name, app.hint_scope)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
         if is_applied and release.backups and not self.status.has_backups:
             await apply_backup_jobs(context, release.backups)
@@ -219,22 +224,18 @@ class Deployment:
     async def _check_preconditions(self, file: StackFile) -> None:
         await self.check_is_current(file.name)
         await check_volume_trust(self.context, file, is_confirmed=self.options.drops_settings)
-        await check_excluded_data(self.context, file, may_drop=self.options.drops_settings)
+        for part in load_parts(TaskDataPart):
+            await part.check_deployment(self.context, file, may_drop=self.options.drops_settings)
 
-    async def _protect_data(
-        self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]
-    ) -> list[unsaved_databases.UnsavedDatabase]:
-        """Check the volumes again, and save the databases that the plan deletes. Return all databases of the tasks.
+    async def _protect_data(self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]) -> list[TaskData]:
+        """Check the volumes again, and save the data that the plan deletes. Return all data of the tasks.
 
         This follows the build, during which a task can be replaced or create its database.
         """
         context, is_confirmed = self.context, self.options.drops_settings
         if warning := await check_volume_trust(context, file, is_confirmed=is_confirmed):
             context.output.print_to_stderr(f"warning: {warning}")
-        found = await unsaved_databases.search_services(context, services)
-        replaced = select_replaced_by_plan(found, plan)
-        await save_databases(context, file.name, replaced, carried=file.persistent_paths, may_drop=is_confirmed)
-        return found
+        return await save_replaced_data(context, file, plan, services, may_drop=is_confirmed)
 
     async def release(self, plan: ReleasePlan, *, release_job: str = "") -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""

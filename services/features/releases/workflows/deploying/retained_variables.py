@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from swarmbus.features.applications.workflows.source.declared_variables import collect_generated_secrets
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
+from swarmbus.features.releases.workflows.stack.generated_secrets import collect_generated_secrets
 from swarmbus.features.releases.workflows.stack.variables_record import (
     AppVariables,
     apply_changes,

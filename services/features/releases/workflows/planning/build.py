@@ -6,62 +6,55 @@ runs that image, which must be built and pushed separately.
 
 from __future__ import annotations
 
-import asyncio
-import shlex
-from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager
-from functools import partial
-from threading import Event
-from typing import NamedTuple, TextIO
-
-from msgspec.structs import replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
+from typing import IO, ClassVar, NamedTuple, Protocol, Self, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
-from swarmbus.features.applications.builders import packaging, sensitive_files, source_files
-from swarmbus.features.applications.builders.app_image import PackedApplication, detect_binary_platforms
-from swarmbus.features.applications.builders.architectures import (
-    check_command_executables,
-    check_node_releases,
-    choose_architectures,
-    choose_image_platform,
-)
-from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
-from swarmbus.features.applications.core.build_hints import complete_commands, rewrite_hints
-from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
-from swarmbus.features.applications.detection.procfile import extract_shell_line, format_cd_command, read_build_command
-from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.deploying.deploy_output import describe_upload
-from swarmbus.features.releases.workflows.stack.app_source import compute_version_name
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
-from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax import image_names
-from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.docker_command import run_docker
-from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.operations.images.platforms import choose_image_platform
 from swarmbus.spec.stack.build import ImageBuildOptions
+
+
+class ImageArchive(Protocol):
+    """An image on this host. Leaving its context deletes its temporary files."""
+
+    @property
+    def image_id(self) -> str: ...
+
+    @property
+    def platforms(self) -> tuple[Platform, ...]: ...
+
+    def open_archive(self) -> AbstractContextManager[IO[bytes]]: ...
+
+    def __enter__(self) -> Self: ...
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None: ...
 
 
 class PackagedApp(NamedTuple):
     """An application that is packaged and ready to upload."""
 
-    program: PackedApplication
+    program: ImageArchive
     tag: str
     """The image tag in the cluster.
 
     If the files are unchanged, the tag stays the same, so that no tasks are replaced.
     """
-    toolchains: Sequence[Toolchain]
+    summaries: Sequence[str]
     """What each of the application's languages added to the image."""
+    warnings: Sequence[str]
     is_deployed: bool
     """Whether any service already runs this version."""
     stack: str = ""
@@ -72,33 +65,24 @@ Programs = Mapping[ImageBuildOptions, PackagedApp]
 """Packaged applications by their ``build`` options."""
 
 
-async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool = False) -> None:
-    """Warn about secret files that aren't uploaded, and about uploaded SQLite databases, whose changes won't persist."""
-    folders = dict.fromkeys((each.folder, each.include) for each in builds.values() if each.folder is not None)
-    for folder, include in folders:
-        if names := await asyncio.to_thread(source_files.list_excluded_secret_files, folder, include):
-            listed = ", ".join(names[: source_files.REPORTED_MAX]) + (
-                f" and {len(names) - source_files.REPORTED_MAX} more" if len(names) > source_files.REPORTED_MAX else ""
-            )
-            context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
-            context.output.print_to_stderr(
-                "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "
-                "to upload it (except .env); a build reads the file only if Git tracks it"
-            )
-            if any(name.rpartition("/")[2] in sensitive_files.REGISTRY_FILES for name in names):
-                context.output.print_to_stderr(
-                    "  hint: a build always reads registry settings such as .npmrc; to upload them too, replace the "
-                    "credential with a variable such as ${NPM_TOKEN}"
-                )
-        # The nodes report which databases an application really writes.
-        if not is_app and (names := await asyncio.to_thread(source_files.find_sqlite_databases, folder, include)):
-            listed = ", ".join(names[: source_files.REPORTED_MAX])
-            context.output.print_to_stderr(
-                f"warning: each new version starts with the local copy of {listed}, and loses data written in the cluster"
-            )
-            context.output.print_to_stderr(
-                "  hint: to persist a database, store it on a volume (volumes: [data:/data])"
-            )
+class SourceBuildsPart(FeaturePart, frozen=True, kw_only=True):
+    """The part of the feature that deploys source directories. Without that feature, the parser rejects them."""
+
+    MODULE: ClassVar[str] = "source_builds"
+
+    warn_about_files: Callable[[Context, Mapping[str, ImageBuildOptions], bool], Awaitable[None]]
+    package_directory: Callable[
+        [Context, ImageBuildOptions, Sequence[ServiceSpec], Collection[ServiceSpec], AppVariables, HintScope | None],
+        Awaitable[PackagedApp],
+    ]
+    """Takes a directory's build and the services that run it, followed by the last arguments of ``package_apps``."""
+
+
+async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool) -> None:
+    """Warn about the files of source directories that aren't uploaded, or whose changes won't persist."""
+    if any(each.folder is not None for each in builds.values()):
+        (part,) = load_parts(SourceBuildsPart)
+        await part.warn_about_files(context, builds, is_app)
 
 
 @asynccontextmanager
@@ -120,7 +104,8 @@ async def package_apps(
         for build in builds.values():
             if build.folder is not None and build not in found:
                 owners = [spec for spec in specs if builds.get(spec.annotations.name) == build]
-                one = await _package_directory(context, build, owners, existing, variables, scope)
+                (part,) = load_parts(SourceBuildsPart)
+                one = await part.package_directory(context, build, owners, existing, variables, scope)
                 found[build] = one._replace(program=stack.enter_context(one.program))
         yield found
 
@@ -224,96 +209,6 @@ def _with_app_image(spec: ServiceSpec, image: str, packed: PackagedApp) -> Servi
     return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
 
-async def _package_directory(
-    context: Context,
-    build: ImageBuildOptions,
-    owners: Sequence[ServiceSpec],
-    existing: Collection[ServiceSpec],
-    variables: AppVariables,
-    scope: HintScope | None,
-) -> PackagedApp:
-    assert build.folder is not None, "the caller selects the builds of native processes"
-    nodes = await context.client.nodes.list(stale=True)
-    loop = asyncio.get_running_loop()
-
-    app = owners[0].annotations.labels.get(STACK_LABEL, "")
-    name_app = partial(complete_commands, app=app, deploy_command=scope.format_deploy_command(app) if scope else "")
-
-    def report(message: str) -> None:
-        loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
-
-    is_operator = await context.is_operator()
-    allowed = packaging.mask_variables(variables.environment, variables.unapproved, is_operator=is_operator)
-    if withheld := [name for name, value in variables.environment.items() if allowed.get(name) != value]:
-        names = ", ".join(sorted(withheld)[: source_files.REPORTED_MAX])
-        report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
-    attached = {name for spec in owners for each in list_attachments(spec) for name in each.variables}
-    env = packaging.select_build_variables(owners, allowed, dict(build.args), attached)
-    canceled = Event()
-    try:
-        program, toolchains = await asyncio.to_thread(
-            _build_image, build, env, owners, nodes, context.clock, report, canceled
-        )
-    except SwarmError as error:
-        rewrite_hints(error, name_app)
-        raise
-    finally:
-        canceled.set()
-    toolchains = [replace(each, warnings=tuple(map(name_app, each.warnings))) for each in toolchains]
-    version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
-    tag = choose_image_tag(version, program.tag, existing)
-    is_deployed = any(image_names.split_image(each.task.container.image)[1] == tag for each in existing)
-    # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
-    # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
-    stack = app if all(is_confined(each.task) for each in owners) else ""
-    return PackagedApp(program, tag, toolchains, is_deployed, stack)
-
-
-def _build_image(
-    build: ImageBuildOptions,
-    env: Mapping[str, str],
-    owners: Sequence[ServiceSpec],
-    nodes: Sequence[Node],
-    clock: Clock,
-    report: Callable[[str], None],
-    canceled: Event,
-) -> tuple[PackedApplication, Sequence[Toolchain]]:
-    folder = build.folder
-    assert folder is not None, "the caller selects the builds of native processes"
-    commands = [(*each.task.container.command, *each.task.container.args) for each in owners]
-    lines = [extract_shell_line(argv) or shlex.join(argv) for argv in commands]
-    command, include = build.command or read_build_command(folder), build.include
-    # Only Procfile lines change to a member's directory, so a member with other commands is built alone.
-    if (workspace := find_enclosing_workspace(folder)) and all(
-        argv[-1].startswith(f"{format_cd_command(workspace[1])}\n") for argv in commands
-    ):
-        folder, member = workspace
-        prefix = f"{format_cd_command(member)} && "
-        lines, command = [prefix + each for each in lines], command and prefix + command
-        include = tuple(f"{member}/{each}" for each in include)
-    files = source_files.list_application_files(folder, include)
-    request = BuildRequest(
-        directory=folder,
-        files=files,
-        build_only_files=source_files.list_build_only_files(folder, include),
-        command=command,
-        env=env,
-        start_commands=lines,
-        cache=get_cache_directory(),
-        clock=clock,
-        choose_architectures=lambda: choose_architectures(nodes, owners, detect_binary_platforms(folder, files)),
-        report=report,
-        canceled=canceled,
-    )
-    toolchains = packaging.prepare_toolchains(request)
-    runtimes = [path for each in toolchains for paths in each.runtimes.values() for path in paths]
-    check_node_releases(nodes, owners, runtimes)
-    built, built_files = packaging.build_app_files(request, toolchains)
-    check_command_executables(folder, frozenset(built_files), nodes, owners, built)
-    packaging.check_app_binaries(request, built, built_files, toolchains)
-    return packaging.pack_app_files(built, built_files, toolchains), toolchains
-
-
 def with_current_image(spec: ServiceSpec, existing: Mapping[str, ServiceSpec]) -> ServiceSpec:
     """Return the spec with the image that the service currently runs.
 
@@ -323,3 +218,19 @@ def with_current_image(spec: ServiceSpec, existing: Mapping[str, ServiceSpec]) -
     if before is None:
         return spec
     return with_image(spec, before.task.container.image, before.task.placement.platforms)
+
+
+def describe_upload(sizes: Mapping[str, int], held: Container[str] | None) -> str:
+    """Describe the size of an upload and the number of new layers.
+
+    ``sizes`` maps layer digests to sizes in bytes. ``held`` has the digests of the layers that the node already has, or
+    is None if it has all of them.
+    """
+    new = [size for digest, size in sizes.items() if held is not None and digest not in held]
+    if not new:
+        return "nothing to upload"
+    size = sum(new)
+    amount = f"{size / 1e6:.0f} MB" if size >= 1e6 else f"{max(1, round(size / 1e3))} kB"
+    if len(new) < len(sizes):
+        return f"uploading {amount}: {len(new)} of {format_count(len(sizes), 'layer')} {'is' if len(new) == 1 else 'are'} new"
+    return f"uploading {amount}: {format_count(len(new), 'new layer')}"

@@ -13,7 +13,6 @@ from collections.abc import Collection, Container, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.detection.procfile import RELEASE
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.rollout.port_changes import list_port_conflicts
@@ -21,6 +20,7 @@ from swarmbus.kit.model.networking.port_policies import get_login_service_names
 from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.workloads.app_variables import RELEASE
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.writers import (
     find_database_conflict,

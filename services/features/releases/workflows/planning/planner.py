@@ -13,10 +13,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.services import fetch_listed_statuses
-from swarmbus.features.applications.workflows.source.declared_variables import (
-    retain_generated_secrets,
-    select_trusted_specs,
-)
 from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, with_chosen_port
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
@@ -53,6 +49,7 @@ from swarmbus.features.releases.workflows.planning.retained import (
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.features.releases.workflows.stack.last_applied import get_stored_fingerprint
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import (

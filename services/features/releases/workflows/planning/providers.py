@@ -12,11 +12,10 @@ from typing import NamedTuple, Protocol, cast
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.setup.model import DatabaseSetup, KnownDatabase
-from swarmbus.features.applications.detection.needs.model import DatabaseNeed
 from swarmbus.features.releases.core.attachments import AttachmentRequest, list_attachments
-from swarmbus.features.releases.workflows.stack.app_source import is_same_origin
+from swarmbus.features.releases.core.database_needs import DatabaseNeed, DatabaseSetup, KnownDatabase
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
+from swarmbus.features.releases.workflows.stack.versions import is_same_origin
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name

@@ -2,33 +2,26 @@
 
 from __future__ import annotations
 
-import re
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.log_hints import (
-    LINE_LENGTH_MAX,
-    SEARCHED_LINES,
-    list_fixed_port_hints,
-    list_log_hints,
-)
-from swarmbus.features.applications.workflows.checks.settings_check import fetch_host_advice
 from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
-from swarmbus.features.releases.core.rollout.responses import Reach, find_allowed_hosts
-from swarmbus.features.releases.records import Fixable, HintScope, ReleasePlan
+from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
+from swarmbus.features.releases.core.rollout.responses import Reach
+from swarmbus.features.releases.records import HintScope, ReleasePlan
+from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, get_status_reason, get_update_reason
@@ -43,9 +36,6 @@ LINES: Final = 12
 """The number of log lines shown for a failed task. This is enough for an error report in most programming languages."""
 JOB_LINES: Final = 50
 """The number of log lines shown for a failed job, whose earlier output shows how far a migration got."""
-_INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$| {4,}[~^]+$")
-"""Matches a stack frame inside Node.js, or the markers below a line of a Python traceback."""
-_PACKAGE_DIRECTORY: Final = re.compile(r'(?<=^  File ")/\S*/(?=site-packages/)')
 
 
 async def describe_failure(
@@ -136,7 +126,8 @@ def _list_task_hints(service: Service, task: Task | None) -> Iterator[str]:
     code, check = get_status_reason(task.status).code, service.spec.task.container.health_check
     if code is ReasonCode.NEVER_HEALTHY and check is not None and check.test[:1] == ("TCP",):
         yield f"{PORT_HINT}; if it needs longer to start, raise the health check's start_period"
-        yield from list_fixed_port_hints(service.spec, f"{task.status.message} {task.status.error}")
+        for part in load_parts(ReleaseChecksPart):
+            yield from part.list_port_hints(service.spec, f"{task.status.message} {task.status.error}")
     if task.status.state is TaskState.COMPLETE:
         if is_server(service.spec):
             yield "a server must stay in the foreground"
@@ -166,8 +157,10 @@ async def _describe_port_failure(
         error = StartupFailed(
             f"{service.name}: failed: {result}, because the application doesn't allow the host {host}"
         )
-        for hint in await _list_host_hints(context, service, failure, plan):
-            error.add_note(f"  hint: {hint}")
+        target = SettingsTarget(service, failure.task_id, failure.addresses)
+        for part in load_parts(ReleaseChecksPart):
+            for hint in await part.list_host_hints(context, target, host, plan):
+                error.add_note(f"  hint: {hint}")
         return error
     error = StartupFailed(
         f"{service.name}: failed: {result}" + (f", for {failure.waited_s:.0f} s" if failure.waited_s >= 1 else "")
@@ -191,51 +184,23 @@ async def _describe_port_failure(
     return error
 
 
-async def _list_host_hints(context: Context, service: Service, failure: PortFailure, plan: ReleasePlan) -> list[str]:
-    if Fixable.HOST in plan.hint_scope.offered:
-        return []
-    target = SettingsTarget(service, failure.task_id, failure.addresses)
-    advice = await fetch_host_advice(context, target, plan.hint_scope)
-    steps = [*(advice.list_steps() if advice else ())] or [*_guess_host_fixes(service, failure.result.rejected_host)]
-    # A first release is never undone, so the warning about its settings ends the output, with the same steps.
-    if advice and all(step.old is None for step in plan.all_steps) and advice.build_report().hints:
-        steps = []
-    return [*steps, "if visitors use only another host name, use --check-path none"]
-
-
-def _guess_host_fixes(service: Service, host: str) -> Iterator[str]:
-    app = service.spec.annotations.labels.get(STACK_LABEL, "APP")
-    yield f'add "{host}" to its allowed hosts (in Django, ALLOWED_HOSTS in the settings), and deploy again'
-    for name, hosts in (find_allowed_hosts(service.spec) or {"ALLOWED_HOSTS": ""}).items():
-        command = f"run `swarmctl env set {app} {name}={shlex.quote(_append_host(hosts, host))}`"
-        # `env set` would store a template as literal text.
-        yield f"if it reads them from the variable {name}, {'add it there' if '{{' in hosts else command}"
-
-
-def _append_host(hosts: str, host: str) -> str:
-    """Add a host to a list that has commas or spaces between its items, or is in JSON or Python syntax."""
-    if re.fullmatch(r"\[\s*\]", hosts):
-        return f'["{host}"]'
-    if found := re.fullmatch(r"""(\[.*(["']))[\s,]*\]""", hosts):
-        return f"{found[1]},{found[2]}{host}{found[2]}]"
-    separator = " " if " " in hosts and "," not in hosts else ","
-    return f"{hosts}{separator}{host}" if hosts else host
-
-
 async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
     """Return a task's last lines, without the parts of stack traces that would displace the error message."""
     lines = await context.client.last_log_lines(task_id, SEARCHED_LINES)
-    return [line for line in lines if len(line) > LINE_LENGTH_MAX or not _INTERNAL_FRAME.match(line)]
+    return [line for line in lines if not any(part.is_log_noise(line) for part in load_parts(ReleaseChecksPart))]
 
 
 def _add_log_lines(
     error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], scope: HintScope, count: int = LINES
 ) -> None:
     """Add the last ``count`` lines, and the hints for all of them."""
-    for line in lines[-count:]:
-        error.add_note(f"    {_PACKAGE_DIRECTORY.sub('.../', line)}")
+    shown, parts = lines[-count:], load_parts(ReleaseChecksPart)
+    for part in parts:
+        shown = [part.shorten_log_line(line) for line in shown]
+    for line in shown:
+        error.add_note(f"    {line}")
     if is_app_process(spec):
-        for hint in list_log_hints(spec, lines, scope):
+        for hint in (each for part in parts for each in part.list_log_hints(spec, lines, scope)):
             error.add_note(f"  hint: {hint}")
 
 

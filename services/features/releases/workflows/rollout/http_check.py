@@ -20,7 +20,9 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.core.rollout.responses import HttpResult
+from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.kit.errors import NotFound, PermissionDenied, ResourceExhausted, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.exec import ForwardPort
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import WILDCARD
@@ -33,16 +35,6 @@ _STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})[ \t]*([ -~]{0,60})")
 _LOCATION: Final = re.compile(rb"(?im)^location:[ \t]*([!-~]+)")
 _END_OF_HEAD: Final = re.compile(rb"\r?\n\r?\n")
 _HOST_STATUSES: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST})
-_HOST_ERROR_PAGE: Final = re.compile(
-    rb"Invalid HTTP_HOST header|<h1>Bad Request \(400\)</h1>|Invalid host header|Host \S+ is not trusted|Blocked host"
-)
-"""Matches the pages of Django (with and without DEBUG), Starlette, Flask, and Rails for a host that isn't allowed."""
-_CUSTOM_ERROR_PAGE: Final = re.compile(
-    rb"(?is)HTTP/1\.\d 400(?!.*<title>(?:Error(?: response)?</title>|400 Bad Request</title>\n<h1>)).*<(?:html|h1)\b"
-)
-"""Matches an HTML page with status 400, except those that Express, http.server, and Flask generate for any cause."""
-_END_OF_DEBUG_PAGE: Final = re.compile(rb"EVALEX|</html>")
-_MISSING_PATH: Final = "/swarmctl-host-check"
 _HOST_CHECK_TIMEOUT_S: Final = 5.0
 CLOSE_WAIT_S: Final = 0.5
 _CLOSE_WAIT_FACTOR: Final = 10
@@ -145,19 +137,12 @@ async def _has_host_error_page(
 ) -> bool | None:
     try:
         async with asyncio.timeout(timeout_s):
-            # Django has one page for every bad request. Only a rejected host gets it for a path without a view.
-            page = await _fetch_response(client, task_id, address, _MISSING_PATH, until=_HOST_ERROR_PAGE)
+            found = [await part.has_host_error_page(client, task_id, address) for part in load_parts(ReleaseChecksPart)]
     except (Unavailable, ResourceExhausted) as error:
         raise Unavailable(error.message) from None
     except (TimeoutError, SwarmError):
         return None
-    return bool(_HOST_ERROR_PAGE.search(page) or _CUSTOM_ERROR_PAGE.match(page))
-
-
-async def fetch_debug_page(client: Client, task_id: TaskId, address: PublishedAddress) -> bytes:
-    """Request a path for which Django's debug mode sends its own 404 page, and Werkzeug's debugger its script."""
-    path = f"{_MISSING_PATH}?__debugger__=yes&cmd=resource&f=debugger.js"
-    return await _fetch_response(client, task_id, address, path, _END_OF_DEBUG_PAGE)
+    return any(found)
 
 
 def _format_host_header(address: PublishedAddress) -> str:
@@ -168,7 +153,7 @@ async def _follow_redirects(
     client: Client, task_id: TaskId, address: PublishedAddress, path: str, timeout_s: float
 ) -> HttpResult:
     try:
-        return await follow_redirects(partial(_fetch_response, client, task_id, address), address, path, timeout_s)
+        return await follow_redirects(partial(fetch_response, client, task_id, address), address, path, timeout_s)
     except SwarmError as error:
         return await _describe_error(client, address, path, error)
 
@@ -204,7 +189,7 @@ async def follow_redirects(
     return result
 
 
-async def _fetch_response(
+async def fetch_response(
     client: Client, task_id: TaskId, address: PublishedAddress, path: str, until: re.Pattern[bytes] = _END_OF_HEAD
 ) -> bytes:
     async with client.exec.open(task_id, ForwardPort(port=str(address.port.target_port))) as session:

@@ -10,12 +10,12 @@ from typing import assert_never
 
 from msgspec import Struct
 
-from swarmbus.features.applications.workflows.checks.settings_check import check_settings
 from swarmbus.features.releases.core.rollout import events
 from swarmbus.features.releases.core.rollout.machine import ReleaseMachine
 from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.records import ReleasePlan, ReleaseStatus
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs
+from swarmbus.features.releases.workflows.rollout.checks_part import check_settings, has_settings
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
@@ -62,7 +62,9 @@ class Rollout:
 
     async def run(self, *, verifies: bool = True) -> None:
         """Save the outcome as the status. Raises an error if the cluster doesn't respond."""
-        machine = ReleaseMachine(self._plan, self._status, self._others.precedent, verifies=verifies)
+        machine = ReleaseMachine(
+            self._plan, self._status, self._others.precedent, verifies=verifies, has_settings=has_settings
+        )
         names, event = [step.name for step in self._plan.all_steps], None
         async with TaskOwner("probes") as owner:
             reader = SnapshotReader(self._context, self._plan.stack, owner)
@@ -123,7 +125,7 @@ class Rollout:
             case events.Explain():
                 return events.Explained(await describe_failure(context, request.service, request.failure, plan))
             case events.CheckSettings():
-                return events.Checked(await check_settings(context, request.targets, plan.hint_scope))
+                return events.Checked(await check_settings(context, request.targets, plan))
             case events.Inspect():
                 data = {each.name: await fetch_current_data(context, each, spec) for each, spec in request.restored}
                 return events.Inspected(data, frozenset(self._others.find_verified()))

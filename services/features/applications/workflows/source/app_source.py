@@ -17,6 +17,7 @@ from pathlib import Path
 from time import localtime, strftime
 from typing import Final, NamedTuple
 
+from swarmbus.features.releases.workflows.stack.versions import split_origin_label
 from swarmbus.kit.runtime.clock import Clock
 
 _REMOTE: Final = re.compile(r"(?:[a-z+]+://)?(?:[^@/]*@)?(?P<host>[\w.-]+)(?::\d+(?=/))?[:/]+(?P<path>.+?)(?:\.git)?/*")
@@ -56,7 +57,7 @@ def detect_app_origin(directory: Path) -> AppOrigin:
 
 def is_different_app(stored_label: str, local: AppOrigin) -> bool:
     """Return whether an origin label belongs to a different application than the local one."""
-    repository, location = _split_origin_label(stored_label)
+    repository, location = split_origin_label(stored_label)
     url, _, subdirectory = repository.partition(_SUBDIRECTORY_SEPARATOR)
     if url and local.repositories:
         if url not in local.repositories:
@@ -72,14 +73,9 @@ def is_different_app(stored_label: str, local: AppOrigin) -> bool:
 
 def is_same_app(stored_label: str, local: AppOrigin) -> bool:
     """Return whether an origin label certainly belongs to the local application."""
-    repository, location = _split_origin_label(stored_label)
+    repository, location = split_origin_label(stored_label)
     url, _, subdirectory = repository.partition(_SUBDIRECTORY_SEPARATOR)
     return location == local.location or (url in local.repositories and subdirectory == local.subdirectory)
-
-
-def is_same_origin(one: str, other: str) -> bool:
-    """Return whether two origin labels have the same repository and subdirectory, or the same host and directory."""
-    return any(a and a == b for a, b in zip(_split_origin_label(one), _split_origin_label(other), strict=True))
 
 
 def update_origin_label(stored_label: str, local: AppOrigin) -> str:
@@ -89,14 +85,14 @@ def update_origin_label(stored_label: str, local: AppOrigin) -> str:
     """
     return (
         stored_label
-        if stored_label and (_split_origin_label(stored_label)[0] or not local.repositories)
+        if stored_label and (split_origin_label(stored_label)[0] or not local.repositories)
         else local.label
     )
 
 
 def format_origin(stored_label: str) -> str:
     """Format an origin label for display."""
-    repository, location = _split_origin_label(stored_label)
+    repository, location = split_origin_label(stored_label)
     return repository.removesuffix(_SUBDIRECTORY_SEPARATOR).replace(_SUBDIRECTORY_SEPARATOR, "/") or location
 
 
@@ -119,15 +115,6 @@ def find_commit_date(directory: Path, *patterns: str) -> date | None:
     """
     seconds = _run_git(directory, "log", "-1", "--no-show-signature", "--format=%ct", "--", *patterns)
     return datetime.fromtimestamp(int(seconds), UTC).date() if re.fullmatch(r"\d{1,10}", seconds) else None
-
-
-def _split_origin_label(label: str) -> tuple[str, str]:
-    """Split an origin label into its repository, which may be empty, and its location (HOST:PATH).
-
-    The two are distinguished by ``:/``, which occurs only in a location.
-    """
-    first, _, rest = label.partition(" ")
-    return ("", label) if ":/" in first or not rest else (first, rest)
 
 
 def _normalize_repository_url(url: str) -> str:

@@ -1,0 +1,19 @@
+"""Adds the checks and hints for languages and web frameworks to releases. The leader loads this module."""
+
+from __future__ import annotations
+
+from swarmbus.features.applications.core import app_settings, log_hints
+from swarmbus.features.applications.workflows.checks import allowed_hosts, error_pages, settings_check
+from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
+
+PART = ReleaseChecksPart(
+    has_settings=lambda spec, plan: app_settings.may_run_django(spec, is_built=spec.annotations.name in plan.built),
+    check_settings=settings_check.check_settings,
+    warn_if_unchecked=settings_check.warn_if_unchecked,
+    has_host_error_page=error_pages.has_host_error_page,
+    list_host_hints=allowed_hosts.list_host_hints,
+    list_port_hints=log_hints.list_fixed_port_hints,
+    is_log_noise=log_hints.is_internal_frame,
+    shorten_log_line=log_hints.shorten_package_path,
+    list_log_hints=log_hints.list_log_hints,
+)

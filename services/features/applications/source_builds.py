@@ -1,0 +1,159 @@
+"""Packages the source directories of a deployment as images."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from threading import Event
+
+from swarmbus.features.applications.builders import packaging, sensitive_files, source_files
+from swarmbus.features.applications.builders.app_image import PackedApplication, detect_binary_platforms
+from swarmbus.features.applications.builders.architectures import (
+    check_command_executables,
+    check_node_releases,
+    choose_architectures,
+)
+from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
+from swarmbus.features.applications.core.build_hints import complete_commands, rewrite_hints
+from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
+from swarmbus.features.applications.detection.procfile import extract_shell_line, format_cd_command, read_build_command
+from swarmbus.features.applications.workflows.source.app_source import compute_version_name
+from swarmbus.features.releases.core.attachments import list_attachments
+from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.planning.build import PackagedApp, SourceBuildsPart
+from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
+from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.syntax import image_names
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.runtime.clock import Clock
+from swarmbus.operations.context import Context
+from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.spec.stack.build import ImageBuildOptions
+
+
+async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], is_app: bool) -> None:
+    """Warn about secret files that aren't uploaded, and about uploaded SQLite databases, whose changes won't persist."""
+    folders = dict.fromkeys((each.folder, each.include) for each in builds.values() if each.folder is not None)
+    for folder, include in folders:
+        if names := await asyncio.to_thread(source_files.list_excluded_secret_files, folder, include):
+            listed = ", ".join(names[: source_files.REPORTED_MAX]) + (
+                f" and {len(names) - source_files.REPORTED_MAX} more" if len(names) > source_files.REPORTED_MAX else ""
+            )
+            context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
+            context.output.print_to_stderr(
+                "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "
+                "to upload it (except .env); a build reads the file only if Git tracks it"
+            )
+            if any(name.rpartition("/")[2] in sensitive_files.REGISTRY_FILES for name in names):
+                context.output.print_to_stderr(
+                    "  hint: a build always reads registry settings such as .npmrc; to upload them too, replace the "
+                    "credential with a variable such as ${NPM_TOKEN}"
+                )
+        # The nodes report which databases an application really writes.
+        if not is_app and (names := await asyncio.to_thread(source_files.find_sqlite_databases, folder, include)):
+            listed = ", ".join(names[: source_files.REPORTED_MAX])
+            context.output.print_to_stderr(
+                f"warning: each new version starts with the local copy of {listed}, and loses data written in the cluster"
+            )
+            context.output.print_to_stderr(
+                "  hint: to persist a database, store it on a volume (volumes: [data:/data])"
+            )
+
+
+async def _package_directory(
+    context: Context,
+    build: ImageBuildOptions,
+    owners: Sequence[ServiceSpec],
+    existing: Collection[ServiceSpec],
+    variables: AppVariables,
+    scope: HintScope | None,
+) -> PackagedApp:
+    assert build.folder is not None, "the caller selects the builds of native processes"
+    nodes = await context.client.nodes.list(stale=True)
+    loop = asyncio.get_running_loop()
+
+    app = owners[0].annotations.labels.get(STACK_LABEL, "")
+    name_app = partial(complete_commands, app=app, deploy_command=scope.format_deploy_command(app) if scope else "")
+
+    def report(message: str) -> None:
+        loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
+
+    is_operator = await context.is_operator()
+    allowed = packaging.mask_variables(variables.environment, variables.unapproved, is_operator=is_operator)
+    if withheld := [name for name, value in variables.environment.items() if allowed.get(name) != value]:
+        names = ", ".join(sorted(withheld)[: source_files.REPORTED_MAX])
+        report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
+    attached = {name for spec in owners for each in list_attachments(spec) for name in each.variables}
+    env = packaging.select_build_variables(owners, allowed, dict(build.args), attached)
+    canceled = Event()
+    try:
+        program, toolchains = await asyncio.to_thread(
+            _build_image, build, env, owners, nodes, context.clock, report, canceled
+        )
+    except SwarmError as error:
+        rewrite_hints(error, name_app)
+        raise
+    finally:
+        canceled.set()
+    warnings = [name_app(warning) for each in toolchains for warning in each.warnings]
+    version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
+    tag = choose_image_tag(version, program.tag, existing)
+    is_deployed = any(image_names.split_image(each.task.container.image)[1] == tag for each in existing)
+    # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
+    # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
+    stack = app if all(is_confined(each.task) for each in owners) else ""
+    return PackagedApp(program, tag, [each.summary for each in toolchains], warnings, is_deployed, stack)
+
+
+def _build_image(
+    build: ImageBuildOptions,
+    env: Mapping[str, str],
+    owners: Sequence[ServiceSpec],
+    nodes: Sequence[Node],
+    clock: Clock,
+    report: Callable[[str], None],
+    canceled: Event,
+) -> tuple[PackedApplication, Sequence[Toolchain]]:
+    folder = build.folder
+    assert folder is not None, "the caller selects the builds of native processes"
+    commands = [(*each.task.container.command, *each.task.container.args) for each in owners]
+    lines = [extract_shell_line(argv) or shlex.join(argv) for argv in commands]
+    command, include = build.command or read_build_command(folder), build.include
+    # Only Procfile lines change to a member's directory, so a member with other commands is built alone.
+    if (workspace := find_enclosing_workspace(folder)) and all(
+        argv[-1].startswith(f"{format_cd_command(workspace[1])}\n") for argv in commands
+    ):
+        folder, member = workspace
+        prefix = f"{format_cd_command(member)} && "
+        lines, command = [prefix + each for each in lines], command and prefix + command
+        include = tuple(f"{member}/{each}" for each in include)
+    files = source_files.list_application_files(folder, include)
+    request = BuildRequest(
+        directory=folder,
+        files=files,
+        build_only_files=source_files.list_build_only_files(folder, include),
+        command=command,
+        env=env,
+        start_commands=lines,
+        cache=get_cache_directory(),
+        clock=clock,
+        choose_architectures=lambda: choose_architectures(nodes, owners, detect_binary_platforms(folder, files)),
+        report=report,
+        canceled=canceled,
+    )
+    toolchains = packaging.prepare_toolchains(request)
+    runtimes = [path for each in toolchains for paths in each.runtimes.values() for path in paths]
+    check_node_releases(nodes, owners, runtimes)
+    built, built_files = packaging.build_app_files(request, toolchains)
+    check_command_executables(folder, frozenset(built_files), nodes, owners, built)
+    packaging.check_app_binaries(request, built, built_files, toolchains)
+    return packaging.pack_app_files(built, built_files, toolchains), toolchains
+
+
+PART = SourceBuildsPart(warn_about_files=_warn_about_files, package_directory=_package_directory)

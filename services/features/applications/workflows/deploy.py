@@ -1,0 +1,114 @@
+"""The Python API for source directories. docs/reference/python-workflows.md describes the options."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Literal
+
+from msgspec.structs import replace
+
+from swarmbus.client.client import Client
+from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
+from swarmbus.features.applications.workflows.source.directory_deploy import (
+    check_app_name,
+    deploy_app,
+    load_app_directory,
+    roll_back,
+)
+from swarmbus.features.releases.workflows.deploy import (
+    AS_BEFORE,
+    DeployResult,
+    StrPath,
+    build_deploy_options,
+    build_deploy_result,
+    check_resolve_mode,
+    create_api_deployment,
+    to_absolute_paths,
+)
+from swarmbus.features.releases.workflows.planning.apply import with_failed_jobs
+from swarmbus.features.releases.workflows.planning.planner import plan_stack
+from swarmbus.features.releases.workflows.stack.options import parse_check_path, parse_failure_action
+from swarmbus.kit.deprecation import old_names
+from swarmbus.kit.errors import InvalidArgument, SwarmError
+from swarmbus.operations.context import ProgressCallback, Workflow
+
+
+@Workflow
+@old_names(take_over="replace_existing")
+async def deploy_directory(
+    client: Client,
+    directory: StrPath,
+    *,
+    name: str | None = None,
+    environment: Mapping[str, str] | None = None,
+    env_files: StrPath | Sequence[StrPath] = (),
+    allow_unset_variables: bool = False,
+    prune: bool = False,
+    resolve_image: Literal["always", "changed", "never"] = "always",
+    with_registry_auth: bool = False,
+    replace_existing: bool = False,
+    setup: bool = False,
+    ttl_s: float | None = None,
+    rollback: bool | str = False,
+    dry_run: bool = False,
+    wait: bool = True,
+    timeout_s: float | None = None,
+    stable_s: float | None = None,
+    check_path: str | None = AS_BEFORE,
+    failure_action: Literal["rollback", "pause"] = "rollback",
+    drop_settings: bool = False,
+    progress: ProgressCallback | None = None,
+) -> DeployResult:
+    """Deploy a directory with a Procfile or stack file as ``swarmctl deploy`` does, and wait until it converges.
+
+    ``replace_existing`` replaces a different application that has the same name. With ``rollback``, nothing is
+    uploaded: True restores the previous release, and a string restores the release with that number or version name.
+    ``setup`` first provides the databases, variables, migration, and volume that the application lacks.
+    The other options and the errors are the same as for ``deploy_stack``.
+    """
+    path = await asyncio.to_thread(Path.resolve, to_absolute_paths(directory)[0])
+    if not path.is_dir():
+        raise InvalidArgument.at("directory", "must be a directory", str(path))
+    if name is not None:
+        check_app_name(name)
+    if rollback == "":
+        raise InvalidArgument.at("rollback", "must be a version or True")
+    if rollback and (prune or replace_existing or setup or dry_run or ttl_s is not None):
+        raise InvalidArgument.at(
+            "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
+        )
+    options = replace(
+        build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
+        check_path=None if check_path == AS_BEFORE else parse_check_path(check_path, "check_path"),
+        rolls_back=parse_failure_action(failure_action, "failure_action"),
+        drops_settings=drop_settings,
+        env_files=to_absolute_paths(env_files),
+        allows_unset_variables=allow_unset_variables,
+        prune=prune,
+        resolve_image=check_resolve_mode(resolve_image),
+        with_registry_auth=with_registry_auth,
+        take_over=replace_existing,
+        wait=wait and not dry_run,
+    )
+    deployment = create_api_deployment(client, options, progress)
+    if rollback:
+        return await build_deploy_result(
+            deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
+        )
+    offer = SetupOffer(is_accepted=setup, command="deploy_directory(..., setup=True)")
+    if dry_run:
+        file, _ = await load_app_directory(deployment.context, path, options, offer, is_dry_run=True)
+        _, plan = await plan_stack(deployment.context, file, options)
+        plan = replace(plan, provided=(*offer.planned_steps, *plan.provided))
+        return await build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+    try:
+        result = await build_deploy_result(deployment, await deploy_app(deployment, path, offer))
+    except SwarmError as error:
+        if reminder := offer.format_reminder(has_failed=True):
+            error.add_note(reminder)
+        raise
+    if reminder := offer.format_reminder(has_failed=False):
+        deployment.context.output.print_to_stderr(reminder)
+    return result

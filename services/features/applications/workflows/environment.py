@@ -1,0 +1,205 @@
+"""Changes an application's environment variables, and updates its processes. Used by ``swarmctl env``.
+
+Invariant: the variables are stored before any process is updated, so repeating an interrupted command finishes the
+update.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
+from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
+from swarmbus.features.releases import records
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import (
+    Changes,
+    can_release,
+    list_app_processes,
+    plan_variable_steps,
+    release_changes,
+)
+from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
+from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.problems import format_variable_name
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import (
+    DISABLE_FROZEN_LOCKFILE,
+    FIXED_PORT,
+    LISTEN_ON_ALL,
+    NODE_VERSION,
+    PERSISTENT_PATHS,
+    PYTHON_PACKAGE_CHANGES,
+    PYTHON_PACKAGES_DATE,
+    PYTHON_VERSION,
+    RELEASE_COMMAND,
+    is_app_process,
+)
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.context import Context
+
+VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
+"""The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""
+_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.:-]*")
+_BUILD_VARIABLES: Final = frozenset(
+    {
+        PYTHON_VERSION,
+        PYTHON_PACKAGES_DATE,
+        PYTHON_PACKAGE_CHANGES,
+        DISABLE_FROZEN_LOCKFILE,
+        NODE_VERSION,
+        FIXED_PORT,
+        LISTEN_ON_ALL,
+    }
+)
+_DEPLOY_VARIABLES: Final = frozenset({PERSISTENT_PATHS, RELEASE_COMMAND})
+"""Changing only these updates no process. That would rerun the previous command, whose failure would undo the change."""
+_NEEDS_BUILD: Final = "the variables take effect at the next `swarmctl deploy`, because they need a new build"
+
+
+async def change_variables(
+    deployment: Deployment, app: str, changes: Changes, *, expected: variables_record.AppVariables | None = None
+) -> bool:
+    """Store the changes, and update the processes. Return False if the application has none that run.
+
+    Processes that fail are recorded in ``deployment.failures``. With ``expected``, raises Conflict and stores nothing
+    if the application has other variables than those.
+    """
+    context, note = deployment.context, deployment.context.output.print_to_stderr
+    check_variables(changes)
+    processes = await list_app_processes(context, app)
+    if not processes:
+        await _check_name_is_app(context, app)
+    is_admin = (await context.client.whoami()).role is UserRole.ADMIN
+    admin_only = await fetch_admin_only(context, [each.spec for each in processes])
+
+    stored = records.VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
+    is_retry = False
+
+    def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
+        nonlocal is_retry
+        new = variables_record.apply_changes(old, stored)
+        # A retry finds its own changes if another client has already built on them.
+        if expected is not None and old != expected and not (is_retry and new == old):
+            raise make_outdated_error(app)
+        is_retry = True
+        for process in processes:
+            variables_record.add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
+        return new
+
+    old, _ = await variables_record.update_variables(context.client, app, change, is_admin=is_admin)
+    _report_changes(context, app, old, changes)
+    if not processes:
+        note(f"{app} is not deployed yet; its first deployment will use these variables")
+        return False
+    if _needs_build(changes, processes):
+        note(_NEEDS_BUILD)
+        return False
+    if RELEASE_COMMAND in changes:
+        note(f"the change to {RELEASE_COMMAND} takes effect at the next `swarmctl deploy`")
+    if PERSISTENT_PATHS in changes:
+        note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
+    if changes and changes.keys() <= _DEPLOY_VARIABLES:
+        return False
+
+    async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
+        return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
+
+    return await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)
+
+
+def _format_source(changes: Changes) -> str:
+    names = {
+        "set": [name for name, value in changes.items() if value is not None],
+        "unset": [name for name, value in changes.items() if value is None],
+    }
+    return "env " + ", ".join(f"{verb} {' '.join(own)}" for verb, own in names.items() if own)
+
+
+def make_outdated_error(app: str) -> Conflict:
+    return Conflict(f"application {app} or its variables have changed in the meantime, so nothing was saved")
+
+
+async def predict_steps(
+    context: Context, app: str, processes: Sequence[Service], changes: Changes, new: variables_record.AppVariables
+) -> tuple[records.ReleaseStep, ...]:
+    """Return the steps of the release that ``change_variables`` would start. ``new`` has the changed variables."""
+    if _needs_build(changes, processes):
+        context.output.print_to_stderr(_NEEDS_BUILD)
+        return ()
+
+    async def has_only_jobs() -> bool:
+        return all(is_unscheduled_job(each.spec) for each in processes)
+
+    if changes.keys() <= _DEPLOY_VARIABLES or not await can_release(context, app, new, has_only_jobs):
+        return ()
+    return plan_variable_steps(context, [(each, variables_record.add_variables(each.spec, new)) for each in processes])
+
+
+def list_deferred_names(changes: Changes, processes: Sequence[Service]) -> list[str]:
+    """Return the changed variables that only a deployment reads, so that a restart doesn't apply them."""
+    is_native = all(each.spec.task.driver == "process" for each in processes)
+    return sorted(changes.keys() & {*_DEPLOY_VARIABLES, OVERRIDE_VARIABLE, *(_BUILD_VARIABLES if is_native else ())})
+
+
+def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
+    """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
+    if changes.get(OVERRIDE_VARIABLE):
+        return True
+    is_for_build = bool(changes) and changes.keys() <= _BUILD_VARIABLES
+    return is_for_build and all(each.spec.task.driver == "process" for each in processes)
+
+
+def check_variables(changes: Changes) -> None:
+    """Raise InvalidArgument if a process can't receive one of the variables. The error never includes a value."""
+    for name, value in changes.items():
+        if not _NAME.fullmatch(name):
+            hint = "use letters, digits, and _, and start with a letter or _"
+            raise InvalidArgument.at("NAME", "is not a valid variable name", repr(format_variable_name(name)), hint)
+        if value is None:
+            continue
+        if "\0" in value or any("\ud800" <= each <= "\udfff" for each in value):
+            raise InvalidArgument.at(name, "must be UTF-8 text without null bytes", hint="encode it with base64")
+        if len(f"{name}={value}".encode()) > VARIABLE_BYTES_MAX:
+            raise InvalidArgument.at(name, f"must be at most {VARIABLE_BYTES_MAX} bytes", hint="use a secret instead")
+        if name == PERSISTENT_PATHS:
+            parse_persistent_paths(value.split(","))
+
+
+def find_outdated_processes(processes: Sequence[Service], variables: variables_record.AppVariables) -> list[Service]:
+    """Return the processes whose specs don't have these variables."""
+    return [each for each in processes if variables_record.add_variables(each.spec, variables) != each.spec]
+
+
+async def _check_name_is_app(context: Context, app: str) -> None:
+    """Reject a name that has no processes because it is the name of a service, or of a stack that only runs images."""
+    for service in await context.client.services.list():
+        if service.name == app and is_app_process(service.spec):
+            error = FailedPrecondition(f"{app} is a service, but variables belong to its whole application")
+            error.add_note("`swarmctl stack ls` lists the applications")
+            raise error
+        if service.name == app:
+            context.output.print_to_stderr(
+                f"warning: service {app} is not an application and is unchanged; use `swarmctl service update --env-add`"
+            )
+    if services := await list_stack_services(context, app):
+        context.output.print_to_stderr(
+            f"warning: only services that `swarmctl deploy` builds from source receive the variables, so "
+            f"{', '.join(each.name for each in services)} will not"
+        )
+
+
+def _report_changes(context: Context, app: str, old: variables_record.AppVariables, changes: Changes) -> None:
+    for name, value in changes.items():
+        if value is None and name not in old.values:
+            context.output.print_to_stderr(f"warning: {name} was not set with `swarmctl env set {app}`")
+        elif value == old.values.get(name):
+            context.output.print_to_stderr(f"{name} already has this value")
+        else:
+            context.output.print_to_stderr(f"{'unsetting' if value is None else 'setting'} {name}")

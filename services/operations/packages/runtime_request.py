@@ -1,0 +1,21 @@
+"""Defines what the installation of a runtime needs from its caller."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from threading import Event
+
+from msgspec import Struct, field
+
+from swarmbus.kit.runtime.clock import Clock
+
+
+class RuntimeRequest(Struct, frozen=True, kw_only=True):
+    cache: Path
+    """The directory in which a language can create its own cache directory."""
+    clock: Clock
+    report: Callable[[str], None]
+    """Prints a progress message."""
+    canceled: Event = field(default_factory=Event)
+    """Set when the caller is interrupted, which stops the running download or build command."""
