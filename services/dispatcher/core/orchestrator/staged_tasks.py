@@ -1,6 +1,6 @@
 """Prepares the new task of a stop-first update while the old one keeps running. The rolling update loop calls this.
 
-1. The update creates a staged task (``tasks.STAGED``). The allocator holds it until its dependencies are met.
+1. The update creates a staged task (``lifecycle.STAGED``). The allocator holds it until its dependencies are met.
 2. This module assigns it to a node as if the old task had stopped, so the two can have the same host port, volume, or
    reservation. The node pulls the image and prepares the task, but doesn't start it.
 3. When the task is prepared, one write stops the old task and makes the new one an ordinary replacement. The restart

@@ -8,7 +8,7 @@ it withholds the new desired state from the task's agent.
 
 The task is released when every live gateway has acknowledged that route table, or after ``ACK_TIMEOUT_S``. A port can
 allow extra time for open connections to finish (``get_drain_timeout_s``). After a leader change, gateways have up to
-``LEADER_DISCOVERY_S`` to connect to the new leader. Both times are longer in a large cluster (see ``pacing.py``).
+``LEADER_DISCOVERY_S`` to connect to the new leader. Both times are longer in a large cluster (see ``base/pacing.py``).
 
 Scaling in, canary releases, and start-first node drains stop healthy tasks under load, so these tasks get at least
 ``MINIMUM_DRAIN_S``, whatever their ports specify. A new leader derives this from the task, and starts the time again.
