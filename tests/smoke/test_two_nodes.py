@@ -23,9 +23,9 @@ def test_two_nodes_serve_requests_and_stop_completely(tmp_path: Path) -> None:
         manager, port = swarm.start("n1"), free_port()
         worker = swarm.join("n2")
         manager.swarmctl(
-            *("service", "create", "--name", "web", "--mode", "global", "--publish", f"{port}:80"),
-            *("--driver", "process", "--", sys.executable, "-m", "http.server", "{{.Task.Port}}"),
-        )
+            "service", "create", "--name", "web", "--mode", "global", "--publish", f"{port}:80",
+            "--driver", "process", "--", sys.executable, "-m", "http.server", "{{.Task.Port}}",
+        )  # fmt: skip  # related arguments share a line
         wait_until(
             lambda: all(
                 any("gateway.plane" in command_of(pid) for pid in processes_of(node.state_dir))

@@ -11,12 +11,12 @@ from tests.tidy.test_project_conventions import ROOT, python_files
 CLASS_NAME = re.compile(r"\b(?:[A-Z][a-z]+){2,}\b|(?<=``)[A-Z][a-z]+(?=``)")
 """A name in CamelCase, or a capitalized word that is marked as code."""
 EXTERNAL = {
-    *("GitHub", "MarkupSafe", "MessagePack", "OpenTelemetry", "SwarmKit", "WebSocket"),
-    *("CanRemoveMember", "IsTaskDirty"),  # SwarmKit functions
-    *("ControlMaster", "EnvironmentFile", "FileDescriptorStoreMax", "PrivateTmp"),  # ssh and systemd settings
+    "GitHub", "MarkupSafe", "MessagePack", "OpenTelemetry", "SwarmKit", "WebSocket",
+    "CanRemoveMember", "IsTaskDirty",  # SwarmKit functions
+    "ControlMaster", "EnvironmentFile", "FileDescriptorStoreMax", "PrivateTmp",  # ssh and systemd settings
     "DelegateSubgroup",  # a systemd setting
-    *("JavaScript", "TypeScript"),
-}
+    "JavaScript", "TypeScript",
+}  # fmt: skip  # several items per line
 
 
 def test_docstrings_name_only_existing_classes() -> None:

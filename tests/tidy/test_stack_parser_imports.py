@@ -15,14 +15,14 @@ import swarmbus
 
 SOURCE = Path(swarmbus.__file__).parent
 PURE = (
-    *("__future__", "base64", "binascii", "collections", "contextlib", "csv", "datetime", "difflib", "enum"),
-    *("functools", "io.StringIO", "ipaddress", "json", "msgspec", "re", "shlex", "typing", "yaml"),
+    "__future__", "base64", "binascii", "collections", "contextlib", "csv", "datetime", "difflib", "enum",
+    "functools", "io.StringIO", "ipaddress", "json", "msgspec", "re", "shlex", "typing", "yaml",
     "swarmbus.kit.runtime.text_files.decode_text",
     # The registry imports only the features' parts, which this check covers too.
     "swarmbus.kit.features",
     # The import contract "Cores perform no I/O" covers these packages.
-    *("swarmbus.kit.errors", "swarmbus.kit.model"),
-)
+    "swarmbus.kit.errors", "swarmbus.kit.model",
+)  # fmt: skip  # several items per line
 BUILTINS_WITH_IO = {"open", "input", "eval", "exec", "__import__"}
 
 

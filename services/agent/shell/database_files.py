@@ -33,10 +33,10 @@ ENTRIES_MAX: Final = 20_000
 DEPTH_MAX: Final = 8
 PATH_LENGTH_MAX: Final = 200
 _HEADER: Final = b"SQLite format 3\0"
-_SKIPPED_NAMES: Final = frozenset(
-    {".git", ".next", ".npm", ".pki", ".venv", "__pycache__", "dist-packages", "node_modules", "site-packages", "venv"}
-    | {".cache", ".coverage", ".mypy_cache", "cache", "cache.db", "cache.sqlite", "cache.sqlite3", "http_cache.sqlite"}
-)
+_SKIPPED_NAMES: Final = frozenset({
+    ".git", ".next", ".npm", ".pki", ".venv", "__pycache__", "dist-packages", "node_modules", "site-packages", "venv",
+    ".cache", ".coverage", ".mypy_cache", "cache", "cache.db", "cache.sqlite", "cache.sqlite3", "http_cache.sqlite",
+})  # fmt: skip  # several items per line
 _FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 

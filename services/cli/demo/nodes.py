@@ -53,7 +53,7 @@ class DemoNode:
             [
                 *COMMAND,
                 "up",
-                *("--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api, "--hostname", self.name),
+                "--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api, "--hostname", self.name,
                 *self._options,
             ],
             env={**env_without_swarmbus_vars(), **({"SWARMBUS_JOIN_TOKEN": token} if token else {})},
@@ -61,7 +61,7 @@ class DemoNode:
             stderr=subprocess.PIPE,
             text=True,
             errors="replace",
-        )
+        )  # fmt: skip  # related arguments share a line
         threading.Thread(target=self._read_log, args=(self._process, started_at), name=self.name, daemon=True).start()
 
     def wait_ready(self) -> None:

@@ -114,10 +114,10 @@ def format_update_config(update: specs.UpdateConfig) -> list[tuple[str, object]]
 
 
 _DEDICATED_SETTINGS = (
-    *("annotations", "mode.type", "mode.replicas", "mode.total_completions", "endpoint.mode", "endpoint.ports"),
-    *("update", "rollback", "autoscale", "metrics", "spelled_out", "task.driver", "task.networks", "task.force_update"),
-    *("task.container", "task.restart", "task.resources", "task.placement"),
-)
+    "annotations", "mode.type", "mode.replicas", "mode.total_completions", "endpoint.mode", "endpoint.ports",
+    "update", "rollback", "autoscale", "metrics", "spelled_out", "task.driver", "task.networks", "task.force_update",
+    "task.container", "task.restart", "task.resources", "task.placement",
+)  # fmt: skip  # several items per line
 """Spec paths that have their own line in the inspect output, with their nested fields.
 
 The rest go in "Other settings".

@@ -73,7 +73,11 @@ class LinePattern:
 
     async def _start_worker(self) -> asyncio.subprocess.Process:
         self._worker = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-I", "-S", line_pattern_worker.__file__, str(CPU_LIMIT_S)),
+            sys.executable,
+            "-I",
+            "-S",
+            line_pattern_worker.__file__,
+            str(CPU_LIMIT_S),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,

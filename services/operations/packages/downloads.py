@@ -174,10 +174,10 @@ async def _download_wheels(wheels: Sequence[LockedPackage], scratch: Path) -> No
     """
     await asyncio.to_thread(_extract_pip, scratch / "pip")
     command = (
-        *(sys.executable, "-I", str(scratch / "pip" / "site-packages" / "pip"), "download", "--quiet", "--no-input"),
-        *("--disable-pip-version-check", "--no-cache-dir", "--no-deps", "--only-binary=:all:"),
-        *("--ignore-requires-python", "--dest", str(scratch), *(f"{each.name}=={each.version}" for each in wheels)),
-    )
+        sys.executable, "-I", str(scratch / "pip" / "site-packages" / "pip"), "download", "--quiet", "--no-input",
+        "--disable-pip-version-check", "--no-cache-dir", "--no-deps", "--only-binary=:all:",
+        "--ignore-requires-python", "--dest", str(scratch), *(f"{each.name}=={each.version}" for each in wheels),
+    )  # fmt: skip  # related arguments share a line
     names = ", ".join(each.file_name for each in wheels)
     try:
         done = await run_program(command, PIP_TIMEOUT_S)

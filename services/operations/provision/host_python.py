@@ -42,7 +42,7 @@ from swarmbus.operations.ssh.command import PYTHON_MIN
 VERSION: Final = (3, min(sys.version_info.minor, DEFAULT_MINOR))
 """The local version is preferred, because the local packages can then be copied."""
 _EXCLUDED: Final = shutil.ignore_patterns(
-    *("__pycache__", "test", "tests", "idlelib", "include", "share", "config-*", "*.a", "site-packages")
+    "__pycache__", "test", "tests", "idlelib", "include", "share", "config-*", "*.a", "site-packages"
 )
 _DESCRIBE: Final = (
     "[ -r /etc/os-release ] && . /etc/os-release",

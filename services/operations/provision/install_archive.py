@@ -173,10 +173,10 @@ def _collect_dependency_files(system: TargetPlatform) -> Iterator[Iterator[tuple
         requirements.write_text("\n".join(wanted))
         constraints.write_text("\n".join(known))
         run_uv(
-            *("pip", "install", "--quiet", "--no-config", *compiled, "--target", str(folder)),
-            *("--python-version", ".".join(map(str, system.python)), "--python-platform", PLATFORMS[system.machine]),
-            *("--requirement", str(requirements), "--constraint", str(constraints)),
-        )
+            "pip", "install", "--quiet", "--no-config", *compiled, "--target", str(folder),
+            "--python-version", ".".join(map(str, system.python)), "--python-platform", PLATFORMS[system.machine],
+            "--requirement", str(requirements), "--constraint", str(constraints),
+        )  # fmt: skip  # related arguments share a line
         names = {str(each.relative_to(folder)): each for each in folder.rglob("*") if each.is_file()}
         yield chain(
             _list_package_files(own),

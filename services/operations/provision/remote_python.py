@@ -30,7 +30,7 @@ _DESCRIBE = "import asyncio, ctypes, json, os, ssl, sys, zlib; "
 _DESCRIBE += "print(json.dumps([os.path.realpath(each) for each in "
 _DESCRIBE += "(sys._base_executable, sys.base_prefix, os.path.dirname(os.__file__))]))"
 _EXCLUDED = shutil.ignore_patterns(
-    *("*-packages", "sitecustomize.*", "config-*", "*.opt-?.pyc", "test", "_test*", "idlelib", "lib2to3", "*tkinter*")
+    "*-packages", "sitecustomize.*", "config-*", "*.opt-?.pyc", "test", "_test*", "idlelib", "lib2to3", "*tkinter*"
 )
 _C_LIBRARY = r"(ld-.*|lib(c|m|dl|pthread|resolv|rt|util))\..*"
 _SYSTEM_DIRECTORY = r"(/usr)?/lib(64)?(/\w+-linux-\w+)?"

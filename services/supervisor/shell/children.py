@@ -257,10 +257,10 @@ def child_environment(settings: Mapping[str, str], release: Path = INSTALLED) ->
     return {**inherited, "PYTHONPATH": python_path, "PYTHONUTF8": "1", **variables}
 
 
-_INHERITED = frozenset(
-    {"PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "TZ", "TMPDIR", "XDG_RUNTIME_DIR", "SSL_CERT_FILE"}
-    | {"SWARMBUS_PACKAGE_CACHE", "SWARMBUS_CONDA_MIRROR"}  # For the deployments of the dashboard.
-)
+_INHERITED = frozenset({
+    "PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "TZ", "TMPDIR", "XDG_RUNTIME_DIR", "SSL_CERT_FILE",
+    "SWARMBUS_PACKAGE_CACHE", "SWARMBUS_CONDA_MIRROR",  # For the deployments of the dashboard.
+})  # fmt: skip  # several items per line
 _INHERITED_PREFIXES = ("LC_", "DOCKER_", "OTEL_", "COVERAGE_")
 _SECRET_SUFFIXES = ("_TOKEN", "_KEY", "_PASSPHRASE", "_PASSWORD")
 """The name suffixes of variables that hold secrets, which are never passed on."""

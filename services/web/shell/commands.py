@@ -29,10 +29,10 @@ from swarmbus.web.shell.role_queue import RoleQueue
 
 _COMMAND = "swarmbus.cli.web_command"
 _VARIABLES = (
-    *("HOME", "LANG", "PATH", "PYTHONPATH", "TMPDIR"),
+    "HOME", "LANG", "PATH", "PYTHONPATH", "TMPDIR",
     # A deployment downloads the locked packages of a runtime that the cluster lacks.
-    *("SWARMBUS_PACKAGE_CACHE", "SWARMBUS_CONDA_MIRROR", "SSL_CERT_FILE"),
-)
+    "SWARMBUS_PACKAGE_CACHE", "SWARMBUS_CONDA_MIRROR", "SSL_CERT_FILE",
+)  # fmt: skip  # several items per line
 """The environment variables that swarmctl inherits from the node. None of them are substituted into stack files."""
 TIMEOUT_S = 60.0
 
@@ -53,7 +53,7 @@ class CommandRunner:
     async def start_swarmctl(self, client: Client, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
         """Start a command in the caller's name, without any limit. It prints a ``CommandResult``."""
         return await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", "-m", _COMMAND, "--socket", os.path.abspath(client.socket)),  # noqa: ASYNC240 - doesn't access the file system
+            sys.executable, "-P", "-m", _COMMAND, "--socket", os.path.abspath(client.socket),  # noqa: ASYNC240 - doesn't access the file system
             *arguments,
             env={name: os.environ[name] for name in _VARIABLES if name in os.environ}
             | {IN_NAME_OF_VARIABLE: IN_NAME_OF.get().hex(), ISOLATED_VARIABLE: "1" if self._is_isolated else ""},
@@ -61,7 +61,7 @@ class CommandRunner:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
-        )
+        )  # fmt: skip  # related arguments share a line
 
     async def _run_swarmctl(self, client: Client, arguments: tuple[str, ...], file: str) -> str:
         """Return the output of ``swarmctl``, with its warnings first. Raises BadRequest with its error message."""

@@ -87,10 +87,10 @@ def test_oom_killer_kills_task_instead_of_node_processes_when_node_runs_out_of_m
         worker.start()
         before = worker.status()
         swarm.nodes["n1"].swarmctl(
-            *("service", "create", "-d", "--name", "greedy", "--constraint", "node.role==worker"),
-            *("--restart-max-attempts", "3", "--restart-delay", "0s"),
-            *("--driver", "process", "--", "python3", "-c", GREEDY),
-        )
+            "service", "create", "-d", "--name", "greedy", "--constraint", "node.role==worker",
+            "--restart-max-attempts", "3", "--restart-delay", "0s",
+            "--driver", "process", "--", "python3", "-c", GREEDY,
+        )  # fmt: skip  # related arguments share a line
 
         def killed() -> bool:
             return swarm.nodes["n1"].swarmctl("service", "ps", "greedy").count("Failed") >= 3

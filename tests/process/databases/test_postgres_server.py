@@ -103,7 +103,8 @@ def test_health_check_and_archiver_work_when_connections_are_used_up(shared: Dat
     with ExitStack() as stack:
         script = stack.enter_context(
             shared.spawn(
-                *(shared.runtime / "bin/python", "-c"),
+                shared.runtime / "bin/python",
+                "-c",
                 "import psycopg2, os, sys\nheld = []\ntry:\n"
                 "    while True: held.append(psycopg2.connect(host='127.0.0.1', port=os.environ['PORT'], user='app'))\n"
                 "except psycopg2.Error as error: print(repr(error), flush=True)\nsys.stdin.read()",

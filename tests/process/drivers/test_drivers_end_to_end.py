@@ -19,9 +19,9 @@ def test_services_of_each_driver_run_and_support_exec(tmp_path: Path) -> None:
     kinds: dict[str, tuple[str, ...]] = {"plain": ("--driver", "process")}
     if not run_async(sandbox.unavailable_reason()):
         kinds["boxed"] = (
-            *("--driver", "process", "--isolation", "sandbox", "--hostname", "box"),
-            *("--mount", f"type=bind,source={tmp_path},target=/data/here", "--ulimit", "nofile=64:64"),
-        )
+            "--driver", "process", "--isolation", "sandbox", "--hostname", "box",
+            "--mount", f"type=bind,source={tmp_path},target=/data/here", "--ulimit", "nofile=64:64",
+        )  # fmt: skip  # related arguments share a line
     if not rootfs.missing():
         image = rootfs.make_rootfs(tmp_path / "image")
         kinds["contained"] = ("--driver", "oci", "--image", str(image), "--hostname", "box")
@@ -35,7 +35,7 @@ def test_services_of_each_driver_run_and_support_exec(tmp_path: Path) -> None:
             assert node.swarmctl("exec", "boxed", "cat", "/data/here/note") == "hello\n"
             assert node.swarmctl("exec", "boxed", "sh", "-c", "ulimit -n").strip() == "64"
         complaint = node.swarmctl(
-            *("service", "create", "--name", "odd", "--driver", "process", "--hostname", "h", "--", "true"), code=2
+            "service", "create", "--name", "odd", "--driver", "process", "--hostname", "h", "--", "true", code=2
         )
         assert "container.hostname (without isolation sandbox)" in complaint
         for name in kinds:

@@ -56,9 +56,9 @@ def test_down_with_tasks_removes_all_host_resources(tmp_path: Path, is_stopped: 
         node.swarmctl("secret", "create", "word", str(tmp_path / "word"))
         node.swarmctl("network", "create", "--driver", "overlay", "back")
         node.swarmctl(
-            *("service", "create", "--name", "web", "--driver", "process", "--network", "back", "--secret", "word"),
-            *("--publish", "8099:8080", "--", "python3", "-c", SERVER),
-        )
+            "service", "create", "--name", "web", "--driver", "process", "--network", "back", "--secret", "word",
+            "--publish", "8099:8080", "--", "python3", "-c", SERVER,
+        )  # fmt: skip  # related arguments share a line
         node_id = node.status().node_id
         with node.client() as client:
             tasks = {str(task.id) for task in client.tasks.list()}

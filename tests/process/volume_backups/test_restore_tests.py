@@ -30,11 +30,11 @@ def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_pa
             f"echo literal >> {live}/{FILE}; echo cached >> $SWARMBUS_VOLUME_CACHE/log; exec sleep 1000"
         )
         node.swarmctl(
-            *("service", "create", "--name", "db", "--driver", "process", "--isolation", "none", "--config", "path"),
-            *("--label", "com.docker.stack.namespace=shop"),
-            *("--mount", "type=volume,source=shop_data-{{.Task.Slot}},target=/data"),
-            *("--mount", "type=volume,source=shop_cache,target=/cache", "--", "sh", "-c", script),
-        )
+            "service", "create", "--name", "db", "--driver", "process", "--isolation", "none", "--config", "path",
+            "--label", "com.docker.stack.namespace=shop",
+            "--mount", "type=volume,source=shop_data-{{.Task.Slot}},target=/data",
+            "--mount", "type=volume,source=shop_cache,target=/cache", "--", "sh", "-c", script,
+        )  # fmt: skip  # related arguments share a line
         wait_until(lambda: node.swarmctl("volume", "ls").count("yes") == 2, "the volumes are pinned")
         wait_until((live.with_name("shop_cache") / "log").exists, "the task has written its data")
         volume = ("-s", node.control_socket, "volume")

@@ -101,10 +101,10 @@ def test_import_of_running_database_keeps_all_rows(tmp_path: Path) -> None:
         engine.cli("swarm", "init", "--advertise-addr", hosts.cables.address(0))
         settings = ("POSTGRES_USER=postgres", "POSTGRES_DB=shop", "POSTGRES_PASSWORD_FILE=/etc/hostname")
         engine.cli(
-            *("service", "create", "--name", "shop_db", "--no-resolve-image", *(f"--env={each}" for each in settings)),
-            *("--health-cmd", "pg_isready", "--health-interval", "500ms", "--health-start-period", "5m"),
-            *("--stop-signal", "INT", "--mount", "source=pgdata,target=/var/lib/postgresql/data", "--detach", POSTGRES),
-        )
+            "service", "create", "--name", "shop_db", "--no-resolve-image", *(f"--env={each}" for each in settings),
+            "--health-cmd", "pg_isready", "--health-interval", "500ms", "--health-start-period", "5m",
+            "--stop-signal", "INT", "--mount", "source=pgdata,target=/var/lib/postgresql/data", "--detach", POSTGRES,
+        )  # fmt: skip  # related arguments share a line
         wait_until(lambda: engine.cli("ps", "--quiet", "--filter", "health=healthy"), "PostgreSQL runs", 60)
         old = engine.cli("ps", "--quiet")
         wait_until(lambda: "pgdata" in node.swarmctl("volume", "ls"), "the node reports the volume", 40)

@@ -62,9 +62,9 @@ def deploy(node: SwarmNode, tmp_path: Path, file: str) -> None:
         done = run_swarmctl(
             "-s",
             node.control_socket,
-            *("stack", "deploy", "-c", str(EXAMPLES / name / file), "shop"),
+            "stack", "deploy", "-c", str(EXAMPLES / name / file), "shop",
             timeout_s=180,
-        )
+        )  # fmt: skip  # related arguments share a line
         assert done.returncode == 0, done.stderr
 
 

@@ -127,36 +127,12 @@ def test_every_declared_flag_is_used_by_some_code() -> None:
 
 KNOWN = ObjectIdsByName(secrets={"a": "s1"}, configs={"a": "c1"}, networks={"a": "n1"})
 SAMPLES = (
-    *(
-        "7",
-        "7%",
-        "cpu=7",
-        "0.5",
-        "7m",
-        "a=7",
-        "a",
-        "true",
-        "/a",
-        "10.0.0.7",
-        "a:10.0.0.7",
-        "node.role==worker",
-        "nofile=7",
-    ),
-    *("spread=node.labels.a", "type=tmpfs,target=/a", "no-new-privileges", "none", "rollback", "continue"),
-    *(
-        "start-first",
-        "pack",
-        "dnsrr",
-        "global",
-        "oci",
-        "allow",
-        "@daily",
-        "Europe/Berlin",
-        "sandbox",
-        "network=none",
-        "SIGINT",
-    ),
-)
+    "7", "7%", "cpu=7", "0.5", "7m", "a=7", "a", "true", "/a", "10.0.0.7", "a:10.0.0.7", "node.role==worker",
+    "nofile=7",
+    "spread=node.labels.a", "type=tmpfs,target=/a", "no-new-privileges", "none", "rollback", "continue",
+    "start-first", "pack", "dnsrr", "global", "oci", "allow", "@daily", "Europe/Berlin", "sandbox", "network=none",
+    "SIGINT",
+)  # fmt: skip  # several items per line
 NOT_IN_SPEC = {"--socket", "--no-resolve", "--detach", "--quiet", "--timeout", "--stable", "--json", "--rollback"}
 NOT_IN_SPEC |= {"--resolve-image", "--no-resolve-image", "--with-registry-auth", "--env-file", "--no-trunc"}
 NATIVE = "--driver=process"

@@ -44,9 +44,9 @@ def create(name: str, *flags: str) -> None:
 def test_placement_device_and_security_flags_are_set_and_removed(served: ControlServer) -> None:
     create(
         "web",
-        *("--placement-strategy", "pack", "--priority", "-5", "--affinity", "cache", "--anti-affinity", "web"),
-        *("--rebalance", "--device", "/dev/fuse", "--security-opt", "apparmor=web", "--security-opt", "label=disable"),
-    )
+        "--placement-strategy", "pack", "--priority", "-5", "--affinity", "cache", "--anti-affinity", "web",
+        "--rebalance", "--device", "/dev/fuse", "--security-opt", "apparmor=web", "--security-opt", "label=disable",
+    )  # fmt: skip  # related arguments share a line
     spec = service(served, "web").spec
     assert (spec.task.placement.strategy, spec.task.placement.priority) == (PlacementStrategy.PACK, -5)
     assert (spec.task.placement.affinity, spec.task.placement.anti_affinity) == (("cache",), ("web",))

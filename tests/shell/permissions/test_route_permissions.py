@@ -54,8 +54,8 @@ LAYOUTS = (
 """The ports of the other stack, each in its own service."""
 NAMES = (
     *(f"{option}={name}" for option in ("host", "sni") for name in ("a.shop.test", "*.shop.test", "site.test")),
-    *("", "http", "host=A.Shop.Test", "host=a.shop.test.", "host=site.test,redirect-from=a.shop.test"),
-)
+    "", "http", "host=A.Shop.Test", "host=a.shop.test.", "host=site.test,redirect-from=a.shop.test",
+)  # fmt: skip  # several items per line
 EXTRAS = ("", "tls=auto", "path=/api/v2", "address=127.0.0.1", "tls=auto,address=127.0.0.1")
 PORTS = [",".join(filter(None, each)) for each in product(("80", "443", "8443"), NAMES, EXTRAS)]
 PORTS = [each for each in PORTS if not find_service_errors(build_spec("site_web", each))]

@@ -245,8 +245,16 @@ def test_operator_cannot_remove_ingress_network() -> None:
 @pytest.mark.parametrize(
     "label",
     [
-        *("swarmbus.backups", "swarmbus.shared", "swarmbus.versions", "swarmbus.guest.id", "swarmbus.acme.directory"),
-        *("swarmbus.unknown", "Swarmbus.Shared", "swarmbus.refused", "swarmbus.fingerprint", "swarmbus.ends"),
+        "swarmbus.backups",
+        "swarmbus.shared",
+        "swarmbus.versions",
+        "swarmbus.guest.id",
+        "swarmbus.acme.directory",
+        "swarmbus.unknown",
+        "Swarmbus.Shared",
+        "swarmbus.refused",
+        "swarmbus.fingerprint",
+        "swarmbus.ends",
     ],
 )
 def test_reserved_label_is_denied_on_every_object(label: str, user: User) -> None:
@@ -309,12 +317,12 @@ def _is_module(name: str) -> bool:
 
 def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
     not_labels = {
-        *("swarmbus.drivers", "swarmbus.service", "swarmbus.stand-ins", "swarmbus.deb", "swarmbus.caller"),
+        "swarmbus.drivers", "swarmbus.service", "swarmbus.stand-ins", "swarmbus.deb", "swarmbus.caller",
         *("swarmbus.log"),
         "swarmbus.migration",  # a label of services in Docker Swarm
         "swarmbus.former_generation",  # a setting of PostgreSQL
         "swarmbus.migrated.",  # a label of nodes, which only admins can change
-    }
+    }  # fmt: skip  # several items per line
     found = {
         text
         for file in Path(swarmbus.__file__).parent.rglob("*.py")

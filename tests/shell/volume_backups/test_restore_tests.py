@@ -118,8 +118,11 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text) -> It
 def test_restore_test_copy_has_names_of_original(cluster: Cluster, source: str, volume: str, slot: str) -> None:
     value = '{{.Service.Name}} {{.Task.Slot}} {{.Service.Labels.tier}} {{.Task.Volume "data"}} {{.Task.Volume "cache"}}'
     cluster.prepare(
-        *("--label=com.docker.stack.namespace=shop", "--label=tier=7", f"--env=A={value}"),
-        *(f"--mount=type=volume,source={source},target=/data", "--mount=type=volume,source=shop_cache,target=/cache"),
+        "--label=com.docker.stack.namespace=shop",
+        "--label=tier=7",
+        f"--env=A={value}",
+        f"--mount=type=volume,source={source},target=/data",
+        "--mount=type=volume,source=shop_cache,target=/cache",
         volume=volume,
     )
     cluster.run_restore_test(volume)

@@ -113,7 +113,9 @@ class Member:
         log = self._task.directory / f"{self.name}.log"
         with log.open("ab") as output:
             self._process = self._task.spawn(
-                *(self._task.runtime / "bin/postgres", "-D", self.data),
+                self._task.runtime / "bin/postgres",
+                "-D",
+                self.data,
                 *(f"--{name}={value}" for name, value in settings.items()),
                 stdin=subprocess.DEVNULL,
                 stdout=output,

@@ -98,13 +98,13 @@ class RentedServer:
     def power_on(self) -> None:
         """Start booting. The server loses power when the calling thread ends, so a killed test leaves none behind."""
         command = (
-            *("setpriv", "--pdeathsig", "KILL"),
-            *("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", _POWER_ON, "sh"),
-            *(KERNEL, f"mem={MEMORY}", "seccomp=auto", "uml_dir=/dev/shm", "con=null", "con0=null,fd:1"),
-            *("ubd0=disk", "root=/dev/ubda", "rw", f"vec0:transport=tap,ifname={self.name},mac={self._mac}"),
-            *("systemd.wants=systemd-networkd.service", "systemd.mask=getty.target", "systemd.mask=timers.target"),
+            "setpriv", "--pdeathsig", "KILL",
+            "unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", _POWER_ON, "sh",
+            KERNEL, f"mem={MEMORY}", "seccomp=auto", "uml_dir=/dev/shm", "con=null", "con0=null,fd:1",
+            "ubd0=disk", "root=/dev/ubda", "rw", f"vec0:transport=tap,ifname={self.name},mac={self._mac}",
+            "systemd.wants=systemd-networkd.service", "systemd.mask=getty.target", "systemd.mask=timers.target",
             "systemd.show_status=error",
-        )
+        )  # fmt: skip  # related arguments share a line
         with (self._directory / "console").open("ab") as console:
             self._process = subprocess.Popen(
                 command,

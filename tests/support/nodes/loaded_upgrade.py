@@ -69,17 +69,17 @@ def _deploy(swarm: InstalledSwarm, previous: Path) -> tuple[int, int]:
     web_port, database_port = free_port(), free_port()
     create = ("service", "create", "--driver", "process")
     swarm.swarmctl(
-        *(*create, "--name", "web", "--replicas", str(2 * len(swarm.names)), "--publish", f"{web_port}:80"),
-        *("--", sys.executable, str(WEB_TASK), "{{.Task.Port}}", "v1"),
+        *create, "--name", "web", "--replicas", str(2 * len(swarm.names)), "--publish", f"{web_port}:80",
+        "--", sys.executable, str(WEB_TASK), "{{.Task.Port}}", "v1",
         source=previous,
-    )
+    )  # fmt: skip  # related arguments share a line
     swarm.swarmctl(
-        *(*create, "--name", "db", "--user", "postgres", "--stop-signal", "SIGINT"),
-        *("--constraint", f"node.hostname=={swarm.names[-1]}", "--mount", "type=volume,source=data,target=/data"),
-        *("--publish", f"{database_port}:5432"),
-        *("--", "sh", "-ec", START_POSTGRES, "{{.Task.Port}}", swarm.addresses[-1]),
+        *create, "--name", "db", "--user", "postgres", "--stop-signal", "SIGINT",
+        "--constraint", f"node.hostname=={swarm.names[-1]}", "--mount", "type=volume,source=data,target=/data",
+        "--publish", f"{database_port}:5432",
+        "--", "sh", "-ec", START_POSTGRES, "{{.Task.Port}}", swarm.addresses[-1],
         source=previous,
-    )
+    )  # fmt: skip  # related arguments share a line
     swarm.swarmctl("volume", "pin", "--force", "data", swarm.names[-1], source=previous)
     return web_port, database_port
 

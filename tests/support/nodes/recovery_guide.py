@@ -246,13 +246,13 @@ class Database:
     def create(self, constraint: str, *options: str) -> None:
         """Create the service."""
         self._admin.swarmctl(
-            *("service", "create", "--detach", "--name", self.service, "--driver", "process", "--user", "postgres"),
-            *("--constraint", constraint, "--stop-signal", "SIGINT", "--restart-delay", "100ms"),
-            *("--mount", f"type=volume,source={self.volume},target=/data"),
-            *("--mount", f"type=bind,source={self._sockets},target=/sockets"),
-            *("--env", "PGHOST=/sockets/{{.Node.Hostname}}.{{.Task.ID}}", *options),
-            *("--", "sh", "-ec", _START_POSTGRES),
-        )
+            "service", "create", "--detach", "--name", self.service, "--driver", "process", "--user", "postgres",
+            "--constraint", constraint, "--stop-signal", "SIGINT", "--restart-delay", "100ms",
+            "--mount", f"type=volume,source={self.volume},target=/data",
+            "--mount", f"type=bind,source={self._sockets},target=/sockets",
+            "--env", "PGHOST=/sockets/{{.Node.Hostname}}.{{.Task.ID}}", *options,
+            "--", "sh", "-ec", _START_POSTGRES,
+        )  # fmt: skip  # related arguments share a line
 
     def initialize(self, host: SwarmNode) -> None:
         """Create the table, write the first rows, and wait until the cluster has recorded the volume."""

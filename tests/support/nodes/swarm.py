@@ -143,8 +143,8 @@ class SwarmNode:
                 *self.wrapper,
                 *SUPERVISOR,
                 "up",
-                *("--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api),
-                *("--hostname", self.name, "--log-level", "debug"),
+                "--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api,
+                "--hostname", self.name, "--log-level", "debug",
                 *self._options,
                 *more,
             ],
@@ -154,7 +154,7 @@ class SwarmNode:
             stderr=subprocess.PIPE,
             text=True,
             errors="replace",
-        )
+        )  # fmt: skip  # related arguments share a line
         self._pump = threading.Thread(target=self._listen, name=f"log of {self.name}", daemon=True)
         self._pump.start()
         if wait:

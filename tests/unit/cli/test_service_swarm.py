@@ -57,9 +57,9 @@ def test_depends_on_flags_set_conditions_and_replace_entries_for_same_service() 
 
 def test_job_schedule_survives_scaling_and_can_be_removed() -> None:
     spec = created(
-        *("--mode", "replicated-job", "--schedule", "30 4 * * mon-fri", "--schedule-time-zone", "Europe/Berlin"),
-        *("--schedule-overlap", "replace", "--schedule-missed-window", "1h", "--schedule-keep", "7"),
-    )
+        "--mode", "replicated-job", "--schedule", "30 4 * * mon-fri", "--schedule-time-zone", "Europe/Berlin",
+        "--schedule-overlap", "replace", "--schedule-missed-window", "1h", "--schedule-keep", "7",
+    )  # fmt: skip  # related arguments share a line
     schedule = CronSchedule(
         cron="30 4 * * mon-fri", time_zone="Europe/Berlin", overlap=Overlap.REPLACE, missed_window_s=3600, keep_last=7
     )

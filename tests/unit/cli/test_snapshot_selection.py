@@ -80,8 +80,22 @@ def test_snapshot_selector_accepts_every_format_printed_by_volume_backups_comman
 @pytest.mark.parametrize(
     "text",
     [
-        *("", " ", "yesterday", "latest", "22.12.2026", "2026/12/22", "2026-12-5", "2026-13", "2026-02-30", "3", "-1h"),
-        *("2026-12-21T25:00", "2026-12-21 14:30 Mars/Base", "2026-12-21T14:30+99:00", "9999-12", "--verify"),
+        "",
+        " ",
+        "yesterday",
+        "latest",
+        "22.12.2026",
+        "2026/12/22",
+        "2026-12-5",
+        "2026-13",
+        "2026-02-30",
+        "3",
+        "-1h",
+        "2026-12-21T25:00",
+        "2026-12-21 14:30 Mars/Base",
+        "2026-12-21T14:30+99:00",
+        "9999-12",
+        "--verify",
     ],
 )
 def test_invalid_snapshot_selector_is_rejected(text: str, listed: tuple[SavedVolume, ...]) -> None:

@@ -14,10 +14,10 @@ import pytest
 from swarmbus.kit import portable
 
 OPTIONAL = (
-    *("os.memfd_create", "os.pidfd_open", "os.fdatasync", "signal.pidfd_send_signal", "resource.prlimit"),
-    *("fcntl.F_SETPIPE_SZ", "os.O_PATH", "os.SEEK_DATA", "socket.SO_REUSEPORT", "socket.TCP_NOTSENT_LOWAT"),
+    "os.memfd_create", "os.pidfd_open", "os.fdatasync", "signal.pidfd_send_signal", "resource.prlimit",
+    "fcntl.F_SETPIPE_SZ", "os.O_PATH", "os.SEEK_DATA", "socket.SO_REUSEPORT", "socket.TCP_NOTSENT_LOWAT",
     "socket.TCP_USER_TIMEOUT",
-)
+)  # fmt: skip  # several items per line
 
 
 @pytest.fixture(autouse=True, params=["this build", "old headers"])

@@ -14,9 +14,9 @@ from swarmbus.kit.wire.codec import decode_strict, encode
 from tests.support.running import run_async
 
 FIELDS_OF_0_3_0 = (
-    *("stack", "source", "file", "restores", "is_rollback", "steps", "removals", "rotated", "rollback_targets"),
-    *("built", "is_app", "rolls_back", "previous_variables", "timeout_s", "idle_s", "watch_s", "check_path", "quiet"),
-)
+    "stack", "source", "file", "restores", "is_rollback", "steps", "removals", "rotated", "rollback_targets",
+    "built", "is_app", "rolls_back", "previous_variables", "timeout_s", "idle_s", "watch_s", "check_path", "quiet",
+)  # fmt: skip  # several items per line
 OlderPlan = msgspec.defstruct("OlderPlan", [(name, object, None) for name in FIELDS_OF_0_3_0])
 OlderRequest = msgspec.defstruct("StartReleaseRequest", [("plan", OlderPlan)])
 NEWER_VALUES = {

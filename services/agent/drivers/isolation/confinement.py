@@ -53,11 +53,11 @@ from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 HELPER_THREADS_MAX: Final = 2048
 _SOFTWARE: Final = tuple(map(Path, ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")))
 _SHARED_FILES: Final = (
-    *("alternatives", "ca-certificates", "crypto-policies", "debian_version", "fonts", "gai.conf", "java*"),
-    *("ld-musl-*.path", "ld.so.cache", "localtime", "mime.types", "os-release", "pki/ca-trust", "pki/tls/cert.pem"),
-    *("pki/tls/certs", "protocols", "python3*", "services", "ssl/ca-bundle.pem", "ssl/cert.pem", "ssl/certs"),
-    *("ssl/openssl.cnf", "timezone"),
-)
+    "alternatives", "ca-certificates", "crypto-policies", "debian_version", "fonts", "gai.conf", "java*",
+    "ld-musl-*.path", "ld.so.cache", "localtime", "mime.types", "os-release", "pki/ca-trust", "pki/tls/cert.pem",
+    "pki/tls/certs", "protocols", "python3*", "services", "ssl/ca-bundle.pem", "ssl/cert.pem", "ssl/certs",
+    "ssl/openssl.cnf", "timezone",
+)  # fmt: skip  # several items per line
 """Patterns for the paths in the node's ``/etc`` that installed software needs. They hold no credentials."""
 _LOCAL_DATA: Final = tuple(map(Path, ("/usr/local/etc", "/usr/local/var")))
 """Directories that are inside ``_SOFTWARE``, but hold the host's configuration and data."""

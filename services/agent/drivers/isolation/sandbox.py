@@ -80,7 +80,7 @@ async def find_exec_problem() -> str:
     """
     user = _get_probe_user()
     sandbox = await asyncio.create_subprocess_exec(
-        *(*_build_probe_sandbox_args(), SHELL, "-c", "echo; read -r line"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+        *_build_probe_sandbox_args(), SHELL, "-c", "echo; read -r line", stdin=PIPE, stdout=PIPE, stderr=DEVNULL
     )
     assert sandbox.stdout is not None, "stdout is a pipe"
     owner = None

@@ -352,7 +352,9 @@ class TaskdClient:
         return portable.spawn_in_new_session(
             sys.executable,
             (
-                *(sys.executable, *PYTHON_OPTIONS, str(MAIN_FILE)),
+                sys.executable,
+                *PYTHON_OPTIONS,
+                str(MAIN_FILE),
                 f"--tasks-dir={self.tasks_dir.absolute()}",
                 f"--socket={self._socket.absolute()}",
                 f"--idle-exit-s={self._idle_exit_s}",

@@ -43,15 +43,15 @@ TIMEOUT_S: Final = 3600.0
 OUTPUT_LINES_MAX: Final = 30
 """The number of output lines that the error for a failed command shows."""
 HOST_VARIABLES: Final = (
-    *("PATH", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "GIT_SSL_CAINFO"),
-    *("NODE_EXTRA_CA_CERTS", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
-    *("SSH_AUTH_SOCK", "GIT_SSH_COMMAND"),
-)
+    "PATH", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "GIT_SSL_CAINFO",
+    "NODE_EXTRA_CA_CERTS", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy",
+    "SSH_AUTH_SOCK", "GIT_SSH_COMMAND",
+)  # fmt: skip  # several items per line
 """The deployer's variables that build commands need to find tools and to download files."""
 _HOME_FILES: Final = (
-    *(".gitconfig", ".config/git/config", ".git-credentials", ".config/gh/hosts.yml", ".netrc"),
-    *(".yarnrc", ".yarnrc.yml", ".bunfig.toml", ".config/pnpm/rc", ".config/pnpm/auth.ini"),
-)
+    ".gitconfig", ".config/git/config", ".git-credentials", ".config/gh/hosts.yml", ".netrc",
+    ".yarnrc", ".yarnrc.yml", ".bunfig.toml", ".config/pnpm/rc", ".config/pnpm/auth.ini",
+)  # fmt: skip  # several items per line
 """The files in which Git and package managers find the deployer's credentials for private dependencies."""
 _LEGACY_OPENSSL_HINT: Final = (
     "webpack 4 uses a hash that Node.js 17 and later disable; upgrade the build tool, or run "

@@ -25,9 +25,9 @@ from swarmbus.operations.images.platforms import GO_ARCHITECTURES
 DISABLE_VARIABLE: Final = "DISABLE_GO"
 TIMEOUT_S: Final = 60.0
 _DOWNLOAD_SETTINGS: Final = (
-    *("GOCACHE", "GOMODCACHE", "GOPATH", "GOPROXY", "GONOPROXY", "GOPRIVATE", "GOSUMDB", "GONOSUMDB", "GOINSECURE"),
-    *("GOAUTH", "GOVCS", "GOTOOLCHAIN"),
-)
+    "GOCACHE", "GOMODCACHE", "GOPATH", "GOPROXY", "GONOPROXY", "GOPRIVATE", "GOSUMDB", "GONOSUMDB", "GOINSECURE",
+    "GOAUTH", "GOVCS", "GOTOOLCHAIN",
+)  # fmt: skip  # several items per line
 _USES_C: Final = re.compile(r'(?m)^import "C"|"github\.com/mattn/go-sqlite3"|"gorm\.io/driver/sqlite"')
 """Matches source that needs cgo. Without cgo, these SQLite drivers compile, but fail when they are used."""
 _OTHER_PLATFORM: Final = "build constraints exclude all Go files"

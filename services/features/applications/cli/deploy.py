@@ -43,9 +43,9 @@ from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 
 _REPEATED_FLAGS: Final = (
-    *("name", "ttl", "replace", "prune", "allow-unset-variables", "with-registry-auth", "drop-settings"),
-    *("check-path", "timeout", "stable", "failure-action"),
-)
+    "name", "ttl", "replace", "prune", "allow-unset-variables", "with-registry-auth", "drop-settings",
+    "check-path", "timeout", "stable", "failure-action",
+)  # fmt: skip  # several items per line
 """The flags that the suggested ``deploy --setup`` keeps."""
 
 

@@ -30,20 +30,11 @@ _LANGUAGES: Final = (
     OtherLanguage("Deno", ("deno.json", "deno.jsonc"), "deno"),
 )
 _SERVER_FILES: Final = (
-    *(".py", ".go", ".php", ".phtml", ".rb", ".ru", ".java", ".kt", ".scala", ".clj", ".jsp", ".rs", ".ex", ".exs"),
-    *(".erl", ".gleam", ".cs", ".fs", ".asp", ".aspx", ".cfm", ".pl", ".cgi", ".lua", ".hs", ".ml", ".swift", ".dart"),
-    *(".cr", ".nim", ".zig", ".c", ".cc", ".cpp", ".R", ".jl", ".jar", ".war", "Gemfile", "go.mod"),
-    *(
-        "composer.json",
-        "deno.json",
-        "deno.jsonc",
-        "pom.xml",
-        "build.gradle",
-        "build.gradle.kts",
-        "hugo.toml",
-        "hugo.yaml",
-    ),
-)
+    ".py", ".go", ".php", ".phtml", ".rb", ".ru", ".java", ".kt", ".scala", ".clj", ".jsp", ".rs", ".ex", ".exs",
+    ".erl", ".gleam", ".cs", ".fs", ".asp", ".aspx", ".cfm", ".pl", ".cgi", ".lua", ".hs", ".ml", ".swift", ".dart",
+    ".cr", ".nim", ".zig", ".c", ".cc", ".cpp", ".R", ".jl", ".jar", ".war", "Gemfile", "go.mod",
+    "composer.json", "deno.json", "deno.jsonc", "pom.xml", "build.gradle", "build.gradle.kts", "hugo.toml", "hugo.yaml",
+)  # fmt: skip  # several items per line
 """The endings of the names of files that belong to a program or a site generator."""
 _SCRIPT_FILES: Final = (".js", ".mjs", ".cjs", ".ts", ".mts")
 _SERVER_SCRIPT: Final = re.compile(

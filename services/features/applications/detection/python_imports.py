@@ -13,21 +13,21 @@ from swarmbus.features.applications.detection.python import parse_module
 from swarmbus.features.applications.detection.source_tree import find_source_files
 
 _SAME_NAMES: Final = (
-    *("aiofiles", "aiohttp", "aiosqlite", "alembic", "asyncpg", "bcrypt", "bleach", "boto3", "celery", "channels"),
-    *("cloudinary", "crispy_bootstrap4", "crispy_bootstrap5", "cryptography", "daphne", "dj_database_url", "django"),
-    *("django_extensions", "drf_spectacular", "drf_yasg", "email_validator", "eventlet", "faker", "fastapi", "flask"),
-    *("flask_admin", "flask_babel", "flask_bcrypt", "flask_caching", "flask_cors", "flask_jwt_extended"),
-    *("flask_limiter", "flask_login", "flask_mail", "flask_marshmallow", "flask_migrate", "flask_moment"),
-    *("flask_pymongo", "flask_restful", "flask_restx", "flask_session", "flask_socketio", "flask_sqlalchemy"),
-    *("flask_wtf", "gevent", "gradio", "httpx", "itsdangerous", "jinja2", "joblib", "lxml", "markdown", "markupsafe"),
-    *("marshmallow", "matplotlib", "mkdocs", "numpy", "openai", "openpyxl", "pandas", "passlib", "plotly", "pydantic"),
-    *("pydantic_settings", "pymongo", "pymysql", "pytz", "qrcode", "redis", "reportlab", "requests", "scipy", "six"),
-    *("sqlalchemy", "sqlmodel", "starlette", "streamlit", "stripe", "uvicorn", "werkzeug", "whitenoise", "wtforms"),
-)
+    "aiofiles", "aiohttp", "aiosqlite", "alembic", "asyncpg", "bcrypt", "bleach", "boto3", "celery", "channels",
+    "cloudinary", "crispy_bootstrap4", "crispy_bootstrap5", "cryptography", "daphne", "dj_database_url", "django",
+    "django_extensions", "drf_spectacular", "drf_yasg", "email_validator", "eventlet", "faker", "fastapi", "flask",
+    "flask_admin", "flask_babel", "flask_bcrypt", "flask_caching", "flask_cors", "flask_jwt_extended",
+    "flask_limiter", "flask_login", "flask_mail", "flask_marshmallow", "flask_migrate", "flask_moment",
+    "flask_pymongo", "flask_restful", "flask_restx", "flask_session", "flask_socketio", "flask_sqlalchemy",
+    "flask_wtf", "gevent", "gradio", "httpx", "itsdangerous", "jinja2", "joblib", "lxml", "markdown", "markupsafe",
+    "marshmallow", "matplotlib", "mkdocs", "numpy", "openai", "openpyxl", "pandas", "passlib", "plotly", "pydantic",
+    "pydantic_settings", "pymongo", "pymysql", "pytz", "qrcode", "redis", "reportlab", "requests", "scipy", "six",
+    "sqlalchemy", "sqlmodel", "starlette", "streamlit", "stripe", "uvicorn", "werkzeug", "whitenoise", "wtforms",
+)  # fmt: skip  # several items per line
 _DJANGO_NAMES: Final = (
-    *("allauth", "bootstrap4", "bootstrap5", "ckeditor", "crispy_forms", "debug_toolbar", "environ", "import_export"),
-    *("mptt", "storages", "taggit", "tinymce", "widget_tweaks"),
-)
+    "allauth", "bootstrap4", "bootstrap5", "ckeditor", "crispy_forms", "debug_toolbar", "environ", "import_export",
+    "mptt", "storages", "taggit", "tinymce", "widget_tweaks",
+)  # fmt: skip  # several items per line
 _PACKAGES: Final = {
     **{each: each.replace("_", "-") for each in _SAME_NAMES},
     **{each: f"django-{each.replace('_', '-')}" for each in _DJANGO_NAMES},

@@ -13,16 +13,16 @@ TRUSTED_BY_RUNTIME: Final = ("vector",)
 """The extensions that the runtime marks as trusted, in addition to those that PostgreSQL marks."""
 TRUSTED_EXTENSIONS: Final = frozenset(
     {
-        *("btree_gin", "btree_gist", "citext", "cube", "dict_int", "fuzzystrmatch", "hstore", "intarray", "isn", "lo"),
-        *("ltree", "pg_trgm", "pgcrypto", "plpgsql", "seg", "tablefunc", "tcn", "tsm_system_rows", "tsm_system_time"),
-        *("unaccent", "uuid-ossp", *TRUSTED_BY_RUNTIME),
+        "btree_gin", "btree_gist", "citext", "cube", "dict_int", "fuzzystrmatch", "hstore", "intarray", "isn", "lo",
+        "ltree", "pg_trgm", "pgcrypto", "plpgsql", "seg", "tablefunc", "tcn", "tsm_system_rows", "tsm_system_time",
+        "unaccent", "uuid-ossp", *TRUSTED_BY_RUNTIME,
     }
-)
+)  # fmt: skip  # several items per line
 """The extensions that an application can create with ``CREATE EXTENSION``."""
 ALLOWED_EXTENSIONS: Final = TRUSTED_EXTENSIONS | {
-    *("amcheck", "autoinc", "bloom", "earthdistance", "insert_username", "intagg", "moddatetime", "pg_buffercache"),
-    *("pg_freespacemap", "pg_prewarm", "pg_stat_statements", "pg_visibility", "pgrowlocks", "pgstattuple", "sslinfo"),
-}
+    "amcheck", "autoinc", "bloom", "earthdistance", "insert_username", "intagg", "moddatetime", "pg_buffercache",
+    "pg_freespacemap", "pg_prewarm", "pg_stat_statements", "pg_visibility", "pgrowlocks", "pgstattuple", "sslinfo",
+}  # fmt: skip  # several items per line
 """The extensions that a definition can list, and that an import accepts."""
 
 

@@ -59,10 +59,10 @@ FORWARDING_HEADERS = (
 
 Applications trust these headers, so they are dropped when a client sends them.
 """
-_CDN_HEADERS = frozenset(
-    b"forwarded x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto "
-    b"cf-connecting-ip fastly-client-ip true-client-ip".split()
-)
+_CDN_HEADERS = frozenset({
+    b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-port", b"x-forwarded-proto",
+    b"cf-connecting-ip", b"fastly-client-ip", b"true-client-ip",
+})  # fmt: skip  # several items per line
 """The forwarding headers that are accepted from a ``trusted-proxy``.
 
 A CDN passes its visitors' other headers through, so a visitor could forge X-Forwarded-User or X-Original-URL.

@@ -29,14 +29,14 @@ SAFE_MODE_ID: Final = "safe-mode"
 """The ID of the issue that a manager reports while it is in safe mode. In that mode, it reports no other issues."""
 
 ISSUE_KEYS: Final = (
-    *("kind", "id", "name", "stack", "severity", "since", "text", "words", "mend", "task", "caused_by", "service_id"),
-    *("is_unavailable", "may_be_starting"),
-)
+    "kind", "id", "name", "stack", "severity", "since", "text", "words", "mend", "task", "caused_by", "service_id",
+    "is_unavailable", "may_be_starting",
+)  # fmt: skip  # several items per line
 """The wire and JSON keys of an issue that needs attention. Only these are stored."""
 FINDING_KEYS: Final = (
-    *("about", "state", "waits_for", "since", "refusals", "nearest", "mend", "failed_task", "port", "is_idle"),
-    *("volume", "needs_user", "backups_of", "certificate", "is_final", "issue"),
-)
+    "about", "state", "waits_for", "since", "refusals", "nearest", "mend", "failed_task", "port", "is_idle",
+    "volume", "needs_user", "backups_of", "certificate", "is_final", "issue",
+)  # fmt: skip  # several items per line
 """The wire and JSON keys of a finding."""
 
 

@@ -29,9 +29,9 @@ MOUNTS_MAX: Final = 64
 TARGET_LENGTH_MAX: Final = 255
 """Limits that keep the command that creates the sandbox small."""
 _SYSTEM_DIRECTORIES: Final = (
-    *("/bin", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32"),
-    *("/proc", "/sbin", "/sys", "/usr", "/var/run"),
-)
+    "/bin", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32",
+    "/proc", "/sbin", "/sys", "/usr", "/var/run",
+)  # fmt: skip  # several items per line
 """Programs that run as root inside the sandbox read these directories. ``/var/run`` has the socket of nscd."""
 
 

@@ -106,8 +106,14 @@ SUPPORTED_FIELDS: Final[Mapping[str, Honoured]] = {
         resources=frozenset({"limits", "reservations", "swap_bytes", "memory_swappiness"}),
         mounts={
             MountType.BIND: _BIND
-            | {"consistency", "propagation", "non_recursive", "create_mountpoint"}
-            | {"read_only_non_recursive", "read_only_force_recursive"},
+            | {
+                "consistency",
+                "propagation",
+                "non_recursive",
+                "create_mountpoint",
+                "read_only_non_recursive",
+                "read_only_force_recursive",
+            },
             MountType.VOLUME: _BIND
             | {"consistency", "no_copy", "labels", "volume_driver", "volume_driver_options", "subpath"},
             MountType.TMPFS: _SANDBOX_MOUNTS[MountType.TMPFS] | {"consistency", "tmpfs_options"},

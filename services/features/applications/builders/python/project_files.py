@@ -15,9 +15,9 @@ from swarmbus.spec.text_files import read_user_file
 
 PYPROJECT: Final = "pyproject.toml"
 _DEPENDENCY_FILES: Final = (
-    *("uv.lock", "pylock.toml", "requirements.txt", "poetry.lock", "Pipfile.lock", "Pipfile"),
-    *("requirements/production.txt", "requirements/prod.txt"),
-)
+    "uv.lock", "pylock.toml", "requirements.txt", "poetry.lock", "Pipfile.lock", "Pipfile",
+    "requirements/production.txt", "requirements/prod.txt",
+)  # fmt: skip  # several items per line
 """The files that list dependencies, in order of precedence. pyproject.toml and setup.py come last."""
 _SITE_DEPENDENCY_FILES: Final = ("docs/requirements.txt", "requirements-docs.txt")
 _OTHER_REQUIREMENTS: Final = tuple(

@@ -225,12 +225,12 @@ class Resolver:
             inputs.append(str(workspace.copy_project(wanted.project) / PYPROJECT))
         output = workspace.create_directory() / "pylock.toml"
         args = (
-            *("pip", "compile", "--quiet", "--no-header", "--no-universal", "--output-file", str(output), *inputs),
-            *("--python", str(python), *target.uv_options, "--constraints", workspace.write_lines(wanted.constraints)),
+            "pip", "compile", "--quiet", "--no-header", "--no-universal", "--output-file", str(output), *inputs,
+            "--python", str(python), *target.uv_options, "--constraints", workspace.write_lines(wanted.constraints),
             *(["--no-deps"] if wanted.is_complete else []),
             *self._list_extra_flags(wanted),
             *flags,
-        )
+        )  # fmt: skip  # related arguments share a line
         unusable: dict[str, UnusablePackage] = {}
         while len(unusable) < UNUSABLE_PACKAGES_MAX:
             try:
@@ -317,18 +317,11 @@ class Resolver:
         no_dev = [] if any(each.is_group and each.name == "dev" for each in self.extras) else ["--no-dev"]
         try:
             workspace.run_uv(
-                *(
-                    "export",
-                    "--quiet",
-                    *["--locked"] * (not updates_copy),
-                    *no_dev,
-                    "--no-header",
-                    "--output-file",
-                    str(output),
-                ),
-                *("--python", str(python), *(each.uv_flag for each in self.extras)),
+                "export", "--quiet", *["--locked"] * (not updates_copy), *no_dev, "--no-header",
+                "--output-file", str(output),
+                "--python", str(python), *(each.uv_flag for each in self.extras),
                 cwd=project,
-            )
+            )  # fmt: skip  # related arguments share a line
         except UvFailed as error:
             if not updates_copy and _OTHER_OWN_VERSION.search(error.stderr):
                 return self._read_pylock(python, updates_copy=True)

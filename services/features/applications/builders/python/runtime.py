@@ -52,7 +52,7 @@ from swarmbus.operations.packages.uv import UvFailed
 _LAYOUT: Final = 2
 """The version of the cache layout. Change it whenever a code change makes the same inputs produce other files."""
 _EXCLUDED: Final = shutil.ignore_patterns(
-    *("__pycache__", "test", "tests", "idlelib", "ensurepip", "include", "share", "config-*", "*.a", "site-packages")
+    "__pycache__", "test", "tests", "idlelib", "ensurepip", "include", "share", "config-*", "*.a", "site-packages"
 )
 _SETUPTOOLS: Final = "setuptools<81"
 """The releases that have pkg_resources, which older packages import without declaring a dependency on it."""

@@ -58,9 +58,9 @@ def install_packages(
 ) -> None:
     """Install exactly these requirements in a directory, and remove every trace of this host. Raises UvFailed."""
     workspace.run_uv(
-        *("pip", "install", "--quiet", "--no-deps", "--no-compile-bytecode", "--target", str(target), *flags),
-        *("--python", str(interpreter.program), "--requirements", workspace.write_lines(lines)),
-    )
+        "pip", "install", "--quiet", "--no-deps", "--no-compile-bytecode", "--target", str(target), *flags,
+        "--python", str(interpreter.program), "--requirements", workspace.write_lines(lines),
+    )  # fmt: skip  # related arguments share a line
     (target / ".lock").unlink(missing_ok=True)
     for script in (target / "bin").glob("*"):
         if script.is_file() and _SHEBANG.match(content := script.read_bytes()):

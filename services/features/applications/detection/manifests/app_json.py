@@ -47,10 +47,10 @@ _ADDON_REMEDIES: Final = {
 }
 _REMEDIES: Final = {"cron": _SCHEDULE_REMEDY, "healthchecks": f"use healthcheck {IN_STACK_FILE}"}
 _READ_KEYS: Final = frozenset({"env", "addons", "formation", "scripts", "buildpacks"})
-_IRRELEVANT_KEYS: Final = frozenset(
-    {"$schema", "name", "description", "keywords", "website", "repository", "logo", "image", "stack", "success_url"}
-    | {"environments", "version", "author", "license"}
-)
+_IRRELEVANT_KEYS: Final = frozenset({
+    "$schema", "name", "description", "keywords", "website", "repository", "logo", "image", "stack", "success_url",
+    "environments", "version", "author", "license",
+})  # fmt: skip  # several items per line
 _BUILT_LANGUAGE: Final = re.compile(r"\b(?:python|nodejs|go|static|poetry)\b")
 
 

@@ -23,10 +23,10 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.text_files import read_user_file
 
 FLY_TOML: Final = "fly.toml"
-_KNOWN_KEYS: Final = frozenset(
-    {"env", "deploy", "mounts", "processes", "build", "services", "http_service"}
-    | {"app", "primary_region", "console_command", "experimental", "swap_size_mb"}
-)
+_KNOWN_KEYS: Final = frozenset({
+    "env", "deploy", "mounts", "processes", "build", "services", "http_service",
+    "app", "primary_region", "console_command", "experimental", "swap_size_mb",
+})  # fmt: skip  # several items per line
 _REMEDIES: Final = {
     "kill_signal": f"use stop_signal {IN_STACK_FILE}",
     "kill_timeout": f"use stop_grace_period {IN_STACK_FILE}",

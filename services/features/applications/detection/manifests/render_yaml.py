@@ -56,20 +56,20 @@ from swarmbus.spec.text_files import read_user_file
 
 _SERVICES_MAX: Final = 30
 _NATIVE_RUNTIMES: Final = frozenset({"python", "python3", "node", "go", "static", ""})
-_TOP_KEYS: Final = frozenset(
-    {"services", "databases", "envVarGroups", "projects", "ungrouped"}
-    | {"version", "previews", "previewsEnabled", "previewsExpireAfterDays"}
-)
-_SERVICE_KEYS: Final = frozenset(
-    {"type", "name", "runtime", "env", "rootDir", "envVars", "buildCommand", "startCommand", "preDeployCommand", "disk"}
-    | {"numInstances", "schedule", "staticPublishPath", "routes", "healthCheckPath", "initialDeployHook"}
-    | {"dockerfilePath", "dockerContext", "plan", "region", "repo", "branch", "autoDeploy", "autoDeployTrigger"}
-    | {"buildFilter", "previews", "previewPlan", "pullRequestPreviewsEnabled", "renderSubdomainPolicy"}
-)
-_DATABASE_KEYS: Final = frozenset(
-    {"type", "name", "postgresMajorVersion", "databaseName", "user", "plan", "region", "ipAllowList", "diskSizeGB"}
-    | {"previewPlan", "previewDiskSizeGB", "storageAutoscalingEnabled"}
-)
+_TOP_KEYS: Final = frozenset({
+    "services", "databases", "envVarGroups", "projects", "ungrouped",
+    "version", "previews", "previewsEnabled", "previewsExpireAfterDays",
+})  # fmt: skip  # several items per line
+_SERVICE_KEYS: Final = frozenset({
+    "type", "name", "runtime", "env", "rootDir", "envVars", "buildCommand", "startCommand", "preDeployCommand", "disk",
+    "numInstances", "schedule", "staticPublishPath", "routes", "healthCheckPath", "initialDeployHook",
+    "dockerfilePath", "dockerContext", "plan", "region", "repo", "branch", "autoDeploy", "autoDeployTrigger",
+    "buildFilter", "previews", "previewPlan", "pullRequestPreviewsEnabled", "renderSubdomainPolicy",
+})  # fmt: skip  # several items per line
+_DATABASE_KEYS: Final = frozenset({
+    "type", "name", "postgresMajorVersion", "databaseName", "user", "plan", "region", "ipAllowList", "diskSizeGB",
+    "previewPlan", "previewDiskSizeGB", "storageAutoscalingEnabled",
+})  # fmt: skip  # several items per line
 _REMEDIES: Final = {
     "scaling": f"use deploy.x-autoscale {IN_STACK_FILE}",
     **dict.fromkeys(("domains", "domain"), f"use x-ingress {IN_STACK_FILE}"),

@@ -26,9 +26,9 @@ _SYSTEM: Final = re.compile(
     r"/(?:s?bin|dev|etc|lib\d*|proc|sys|usr(?:/local)?/(?:s?bin|lib))(?:/.*)?|/(?:usr(?:/local)?|var)"
 )
 _CODE_SUFFIXES: Final = (
-    *(".js", ".mjs", ".cjs", ".jsx", ".ts", ".tsx", ".py", ".go", ".php", ".rb", ".jar", ".war"),
-    *(".html", ".css", ".sql", ".prisma"),
-)
+    ".js", ".mjs", ".cjs", ".jsx", ".ts", ".tsx", ".py", ".go", ".php", ".rb", ".jar", ".war",
+    ".html", ".css", ".sql", ".prisma",
+)  # fmt: skip  # several items per line
 _UPLOADS: Final = re.compile(r"\bmulter\(\s*\{\s*dest:|\bdestination:(?:[^;]{0,200}?\b(?:cb|callback)\(\s*null,)?")
 _STORE: Final = re.compile(
     r"\b(?:FileA?[sS]ync|JSONFile\w*)(?:<\w+>)?\(|\bDatastore(?:\.create)?\((?:\s*\{\s*filename:)?"

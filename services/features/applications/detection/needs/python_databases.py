@@ -17,8 +17,8 @@ from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
 
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: (
-        *("psycopg2", "psycopg2-binary", "psycopg2cffi", "psycopg", "psycopg-binary", "asyncpg", "pg8000"),
-        *("django-heroku", "django-on-heroku"),
+        "psycopg2", "psycopg2-binary", "psycopg2cffi", "psycopg", "psycopg-binary", "asyncpg", "pg8000",
+        "django-heroku", "django-on-heroku",
     ),
     DatabaseKind.MYSQL: ("mysqlclient", "pymysql", "mysql-connector-python", "aiomysql", "asyncmy", "flask-mysqldb"),
     DatabaseKind.MONGODB: ("pymongo", "motor", "mongoengine", "beanie", "flask-pymongo", "flask-mongoengine"),
@@ -32,7 +32,7 @@ _DRIVERS: Final = {
         "django-rq",
         "arq",
     ),
-}
+}  # fmt: skip  # several items per line
 _SCHEMES: Final = {DatabaseKind.POSTGRES: "postgresql", DatabaseKind.MYSQL: "mysql"}
 _TRIAL_FIELDS: Final = {
     "host": "trial-host",

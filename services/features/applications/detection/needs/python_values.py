@@ -17,10 +17,10 @@ ROOT: Final = PurePosixPath("/srv/application")
 SIZE_MAX: Final = 1000
 """A longer string or list is unknown."""
 TRUE_VALUES: Final = frozenset({"true", "1", "yes", "on", "y", "t"})
-_STRING_METHODS: Final = frozenset(
-    {"lower", "upper", "title", "capitalize", "casefold", "strip", "lstrip", "rstrip", "split", "rsplit", "partition"}
-    | {"rpartition", "startswith", "endswith", "removeprefix", "removesuffix", "isdigit", "splitlines"}
-)
+_STRING_METHODS: Final = frozenset({
+    "lower", "upper", "title", "capitalize", "casefold", "strip", "lstrip", "rstrip", "split", "rsplit", "partition",
+    "rpartition", "startswith", "endswith", "removeprefix", "removesuffix", "isdigit", "splitlines",
+})  # fmt: skip  # several items per line
 _PLACEHOLDER: Final = re.compile(r"\{(\w*)\}|%(?:\((\w+)\))?[sd]")
 
 

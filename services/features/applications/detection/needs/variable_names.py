@@ -13,13 +13,13 @@ _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}")
 _PLATFORM_VARIABLE: Final = re.compile(
     r"PORT|HOST|HOSTNAME|HOME|PATH|PWD|USER|LANG|TZ|TMPDIR|CI|NODE_ENV|NEXT_RUNTIME|(?:npm|SWARMBUS)_.*"
 )
-_OWN_SECRET_TERMS: Final = frozenset(
-    {"APP", "APPLICATION", "SERVER", "SITE", "ADMIN", "USER", "MY", "PROD", "PRODUCTION"}
-    | {"DJANGO", "FLASK", "WTF", "EXPRESS", "NEXTAUTH", "NEXT", "NUXT", "BETTER", "PAYLOAD", "PASSPORT", "IRON"}
-    | {"SESSION", "SESSIONS", "COOKIE", "COOKIES", "JWT", "AUTH", "CSRF", "HONEYPOT", "SECURITY", "SECURE", "HASH"}
-    | {"ACCESS", "REFRESH", "RESET", "FORGOT", "CONFIRM", "VERIFICATION", "PASSWORD", "TOKEN", "SIGNING", "AT", "RT"}
-    | {"SECRET", "SECRETS", "SECRETKEY", "KEY", "BASE", "SALT"}
-)
+_OWN_SECRET_TERMS: Final = frozenset({
+    "APP", "APPLICATION", "SERVER", "SITE", "ADMIN", "USER", "MY", "PROD", "PRODUCTION",
+    "DJANGO", "FLASK", "WTF", "EXPRESS", "NEXTAUTH", "NEXT", "NUXT", "BETTER", "PAYLOAD", "PASSPORT", "IRON",
+    "SESSION", "SESSIONS", "COOKIE", "COOKIES", "JWT", "AUTH", "CSRF", "HONEYPOT", "SECURITY", "SECURE", "HASH",
+    "ACCESS", "REFRESH", "RESET", "FORGOT", "CONFIRM", "VERIFICATION", "PASSWORD", "TOKEN", "SIGNING", "AT", "RT",
+    "SECRET", "SECRETS", "SECRETKEY", "KEY", "BASE", "SALT",
+})  # fmt: skip  # several items per line
 """The terms in the names of an application's own secrets. Any other term may name a third party."""
 _SECRET_NOUN: Final = re.compile(r"SECRET|(?:^|_)SALT$|(?:JWT|SESSION|COOKIE|CSRF|SIGNING)_KEY$|SESSION_PASSWORD$")
 _CREDENTIAL: Final = re.compile(r"ACCESS_KEY|^(?:ACCESS|USER|ADMIN)_SECRET|^(?:PASSWORD_)?SALT$")

@@ -22,9 +22,9 @@ from swarmbus.spec.stack.file import StackFile
 
 ENTRIES_MAX: Final = 32
 _RESERVED: Final = (
-    *("/bin", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/sys", "/var/run"),
-    *("/tmp", "/usr/bin", "/usr/lib", "/usr/local/bin", "/usr/local/lib", "/usr/sbin", f"/{model.LINKED_VOLUME}"),  # noqa: S108 - the path is rejected
-)
+    "/bin", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/sys", "/var/run",
+    "/tmp", "/usr/bin", "/usr/lib", "/usr/local/bin", "/usr/local/lib", "/usr/sbin", f"/{model.LINKED_VOLUME}",  # noqa: S108 - the path is rejected
+)  # fmt: skip  # several items per line
 
 
 def add_persistent_paths(file: StackFile, paths: Sequence[str]) -> StackFile:

@@ -90,15 +90,15 @@ def run_export(arguments: Sequence[str]) -> int:
         raise InvalidArgument(f"the format must be {' or '.join(DumpFormat)}, not {dump_format!r}")
     result = subprocess.run(
         (
-            *(task.runtime / "bin/pg_dump", f"--format={dump_format}", "--no-owner", "--no-privileges"),
-            *("--host", task.socket_directory, "--port", str(task.port), "--username", READER_ROLE, APP_DATABASE),
+            task.runtime / "bin/pg_dump", f"--format={dump_format}", "--no-owner", "--no-privileges",
+            "--host", task.socket_directory, "--port", str(task.port), "--username", READER_ROLE, APP_DATABASE,
         ),
         stdin=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         env=build_environment({"PGOPTIONS": "-c role=none -c idle_session_timeout=0"}),
         pass_fds=(task.run_descriptor,),
         check=False,
-    )
+    )  # fmt: skip  # related arguments share a line
     errors = result.stderr.decode(errors="replace")
     if result.returncode:
         reason = summarize_output(errors, result.returncode)

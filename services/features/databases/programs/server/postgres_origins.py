@@ -97,11 +97,11 @@ def _run_initdb(task: ServerTask, data: Path) -> None:
     find_user_name()  # The error of initdb has no remedy.
     # Text search and pg_trgm classify characters with libc. With the locale C, they would ignore all but ASCII.
     run_tool(
-        *(task.runtime / "bin/initdb", "--pgdata", data, "--username", SUPERUSER, "--no-sync", "--data-checksums"),
-        *("--encoding=UTF8", "--locale=C", "--lc-ctype=C.UTF-8"),
-        *("--auth-local=trust", "--auth-host=reject"),
+        task.runtime / "bin/initdb", "--pgdata", data, "--username", SUPERUSER, "--no-sync", "--data-checksums",
+        "--encoding=UTF8", "--locale=C", "--lc-ctype=C.UTF-8",
+        "--auth-local=trust", "--auth-host=reject",
         *(_BUILTIN_LOCALE if task.settings.major_version >= _BUILTIN_LOCALE_SINCE else ()),
-    )
+    )  # fmt: skip  # related arguments share a line
     _reset_configuration(data)
 
 
@@ -192,11 +192,11 @@ def _copy_stopped_data(task: ServerTask, target: Path, origin: UpgradeOrigin) ->
 
 def _run_pg_upgrade(task: ServerTask, lock: int, old_runtime: Path, old_data: Path, data: Path) -> None:
     command = (
-        *(task.runtime / "bin/pg_upgrade", "--link", "--no-sync", "--username", SUPERUSER),
-        *("--old-bindir", old_runtime / "bin", "--old-datadir", old_data, "--old-port", str(task.port)),
-        *("--new-bindir", task.runtime / "bin", "--new-datadir", data, "--new-port", str(task.port)),
-        *("--socketdir", task.socket_directory),
-    )
+        task.runtime / "bin/pg_upgrade", "--link", "--no-sync", "--username", SUPERUSER,
+        "--old-bindir", old_runtime / "bin", "--old-datadir", old_data, "--old-port", str(task.port),
+        "--new-bindir", task.runtime / "bin", "--new-datadir", data, "--new-port", str(task.port),
+        "--socketdir", task.socket_directory,
+    )  # fmt: skip  # related arguments share a line
     # The application's ALTER DATABASE settings must not apply to the superuser's sessions.
     overrides = ("role=none", "search_path=pg_catalog", "default_transaction_read_only=off", "statement_timeout=0")
     variables = {"PGOPTIONS": " ".join(f"-c {each}" for each in overrides)}

@@ -92,10 +92,10 @@ def _run_valkey(task: ServerTask, lock: int, data: Path, *, port: int) -> Iterat
         config, build_valkey_config(task.memory_bytes, read_password(APP_PASSWORD_FILE), admin_password).encode()
     )
     command = (
-        *(task.runtime / "bin/valkey-server", config, "--dir", data, "--port", str(port)),
-        *("--bind", *(("*", "-::*") if task.settings.has_network else ("127.0.0.1",))),
-        *("--unixsocket", f"{task.socket_directory}/valkey.sock", "--unixsocketperm", "700"),
-    )
+        task.runtime / "bin/valkey-server", config, "--dir", data, "--port", str(port),
+        "--bind", *(("*", "-::*") if task.settings.has_network else ("127.0.0.1",)),
+        "--unixsocket", f"{task.socket_directory}/valkey.sock", "--unixsocketperm", "700",
+    )  # fmt: skip  # related arguments share a line
     with ServerProcess(command, (lock, task.run_descriptor)) as server:
         server.wait_until(lambda: _has_loaded(task))
         yield server
@@ -109,11 +109,11 @@ def _has_loaded(task: ServerTask) -> bool:
 
 def _run_as_admin(task: ServerTask, *arguments: str | Path) -> str:
     return run_tool(
-        *(task.runtime / "bin/valkey-cli", "-e", "-s", f"{task.socket_directory}/valkey.sock", "--user", "admin"),
+        task.runtime / "bin/valkey-cli", "-e", "-s", f"{task.socket_directory}/valkey.sock", "--user", "admin",
         *arguments,
         variables={"REDISCLI_AUTH": (task.run_directory / _ADMIN_PASSWORD_FILE).read_text()},
         descriptors=(task.run_descriptor,),
-    )
+    )  # fmt: skip  # related arguments share a line
 
 
 def _read_info(task: ServerTask) -> dict[str, str]:
