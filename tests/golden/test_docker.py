@@ -20,10 +20,10 @@ from docker import APIClient
 from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from tests.golden.golden import FOLDER, REWRITE
 from tests.support.clients.docker_calls import differences, make_sender, run_calls
 from tests.support.components.web_harness import WebHarness
@@ -79,7 +79,7 @@ def record() -> None:
 def make_cluster() -> MemorySwarm:
     """Return a cluster like the recorded one: a single manager with an engine."""
     swarm = MemorySwarm(nodes=0)
-    engine = EngineDescription(name="docker", version=ENGINE, plugins=(OVERLAY_PLUGIN,))
+    engine = EngineDescription(name="docker", version=ENGINE, plugins=(NodeCapability.OVERLAY,))
     node = swarm.add_node("n1", role=Role.MANAGER, spec=NodeSpec(desired_role=Role.MANAGER))
     swarm.change_node("n1", description=replace(node.description, drivers=("docker",), engine=engine))
     return swarm

@@ -10,19 +10,11 @@ from msgspec.structs import replace
 from swarmbus import VERSION
 from swarmbus.kit.errors import Problem, reject
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
-from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN, TASK_OPTIONS_PLUGIN, TASK_SOCKET_PLUGIN
-from swarmbus.kit.model.networking.subnets import to_subnet_plugins
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
-from swarmbus.kit.model.status.node_conditions import DISK_FULL_PLUGIN
-from swarmbus.kit.model.storage.restore_tests import RESTORE_TEST_PLUGIN
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
-from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 BUILTIN_ENGINE = EngineDescription(name="swarmbus", version=VERSION)
 """The engine that is reported for a node without a container engine."""
@@ -63,9 +55,6 @@ def describe_node(
     *,
     has_overlay: bool = False,
     has_firewall: bool = False,
-    has_full_disk: bool = False,
-    host_volume_plugins: tuple[str, ...] = (),
-    firewall_report: tuple[str, ...] = (),
 ) -> NodeDescription:
     """Return the node's description. ``drivers`` has all loaded drivers by name. The result is deterministic."""
     ordered = sorted(drivers.items())
@@ -73,18 +62,14 @@ def describe_node(
     engine = engines[0] if engines else BUILTIN_ENGINE
     if "process" in drivers:
         engine = replace(engine, labels={**engine.labels, GLIBC_LABEL: host.glibc or "none"})
-    plugins = [OVERLAY_PLUGIN] if has_overlay else []
-    if has_overlay and any(facts.can_confine for _, facts in ordered):
-        plugins.append(CONFINEMENT_PLUGIN)
-    if "process" in drivers and host.glibc:
-        plugins.append(RUNTIME_PLUGIN)
-    if has_firewall:
-        plugins.append(FIREWALL_PLUGIN)
-    if has_full_disk:
-        plugins.append(DISK_FULL_PLUGIN)
-    plugins += (RESTORE_TEST_PLUGIN, TASK_OPTIONS_PLUGIN, PRIVILEGED_PLUGIN, SECRET_VARIABLES_PLUGIN, LEASE_PLUGIN)
-    plugins += (TASK_SOCKET_PLUGIN, *firewall_report)
-    return NodeDescription(
+    depends_on_host = {
+        NodeCapability.OVERLAY: has_overlay,
+        NodeCapability.CONFINEMENT: has_overlay and any(facts.can_confine for _, facts in ordered),
+        NodeCapability.RUNTIMES: "process" in drivers and bool(host.glibc),
+        NodeCapability.TASK_FIREWALL: has_firewall,
+    }
+    capabilities = frozenset(each for each in NodeCapability if depends_on_host.get(each, True))
+    description = NodeDescription(
         hostname=host.hostname,
         platform=get_host_platform(host),
         resources=Resources(
@@ -92,13 +77,12 @@ def describe_node(
             memory_bytes=host.memory_bytes,
             generic=_merge_resources((generic, *(facts.generic for _, facts in ordered))),
         ),
-        engine=replace(
-            engine, plugins=(*engine.plugins, *plugins, *to_subnet_plugins(host.routes), *host_volume_plugins)
-        ),
+        engine=engine,
         drivers=tuple(name for name, facts in ordered if facts.is_available),
         unenforced=tuple(f"{name}.{limit}" for name, facts in ordered for limit in sorted(facts.unenforced)),
         volume_drivers=volume_drivers,
     )
+    return CAPABILITIES.add(description, capabilities)
 
 
 def parse_generic_resources(entries: Iterable[str]) -> tuple[GenericResource, ...]:

@@ -7,12 +7,7 @@ from collections.abc import Callable
 
 from swarmbus.agent.config import AgentSettings
 from swarmbus.agent.core.credentials import Credentials
-from swarmbus.agent.core.node_description import (
-    DriverFacts,
-    describe_node,
-    get_host_platform,
-    parse_generic_resources,
-)
+from swarmbus.agent.core.node_description import DriverFacts, describe_node, get_host_platform, parse_generic_resources
 from swarmbus.agent.core.resources import parse_devices
 from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.drivers import create_driver, select_drivers_to_load
@@ -49,9 +44,11 @@ from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.lifecycle.app import AppDependencies, DeferredReadinessMixin
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.networking.subnets import build_subnet_report
 from swarmbus.kit.model.objects import NodeDescription
-from swarmbus.kit.model.security.host_volumes import to_host_volume_plugins
+from swarmbus.kit.model.security.host_volumes import build_host_volume_report
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
+from swarmbus.kit.model.typed_data.node_reports import HAS_FULL_DISK, HOST_FIREWALL, HOST_SUBNETS, HOST_VOLUMES
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.host.local_address import own_address
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
@@ -196,17 +193,18 @@ class AgentApp(DeferredReadinessMixin):
             facts[ENGINE_DRIVER] = DriverFacts(is_available=False, engine=self._records.engine)
         host_volumes = self._local_volumes.host_volumes.volumes
         mounted = self.tasks.get_local_volumes_in_use() if host_volumes else ()
-        return describe_node(
+        description = describe_node(
             host_facts,
             self._generic,
             facts,
             self._volumes.drivers,
             has_overlay=has_overlay,
             has_firewall=not self._firewall.problem,
-            has_full_disk=bool(self._disks.full_paths),
-            host_volume_plugins=to_host_volume_plugins(host_volumes, mounted),
-            firewall_report=self._host_firewall.report,
         )
+        description = HAS_FULL_DISK.add(description, bool(self._disks.full_paths))
+        description = HOST_FIREWALL.add(description, self._host_firewall.report)
+        description = HOST_SUBNETS.add(description, build_subnet_report(host_facts.routes))
+        return HOST_VOLUMES.add(description, build_host_volume_report(host_volumes, mounted))
 
     async def start(self) -> None:
         """Load the drivers and adopt all existing tasks."""

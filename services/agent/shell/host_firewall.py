@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from swarmbus.kit.model.firewall.report import FirewallReport
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.host.host_firewall import can_read_firewall, read_firewall_report, read_rules_generation
+from swarmbus.kit.runtime.host.host_firewall import can_read_firewall, read_host_firewall, read_rules_generation
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
 
@@ -23,7 +24,7 @@ FAILURES_MAX = 3
 
 class HostFirewallMonitor:
     def __init__(self, clock: Clock) -> None:
-        self.report: tuple[str, ...] = ()
+        self.report = FirewallReport()
         self._clock = clock
         self._failures = 0
         self._generation: int | None = None
@@ -32,11 +33,11 @@ class HostFirewallMonitor:
     async def refresh(self) -> None:
         self._read_at, self._generation = self._clock.monotonic(), read_rules_generation()
         try:
-            self.report, self._failures = await read_firewall_report(), 0
+            self.report, self._failures = await read_host_firewall(), 0
         except SystemCommandFailed as error:
             self._failures, self._generation = self._failures + 1, None
             if self._failures == FAILURES_MAX:
-                self.report = ()
+                self.report = FirewallReport()
                 Log("firewall").info("failed to read the host's firewall rules", reason=str(error))
 
     async def run(self, on_change: Callable[[], None]) -> None:

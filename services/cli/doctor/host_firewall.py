@@ -16,7 +16,7 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.firewall.blocked_ports import BlockedPort, find_blocked_host_ports
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, Role
-from swarmbus.kit.runtime.host.host_firewall import read_firewall_report
+from swarmbus.kit.runtime.host.host_firewall import read_host_firewall
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.supervisor.config import NodeSettings
 
@@ -28,7 +28,7 @@ async def check_host_firewall(
 ) -> list[DiagnosticFinding]:
     """Return no finding if the rules block nothing, or can't be read, or if no node is running."""
     try:
-        if status is None or not (report := await read_firewall_report()):
+        if status is None or not (report := await read_host_firewall()).blocks:
             return []
         gateway = await (await bus.dial(LocalAddress(path=str(settings.run_dir / "gateway.sock")))).call(
             routes.STATUS, Empty()

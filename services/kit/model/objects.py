@@ -74,7 +74,7 @@ class EngineDescription(Value, frozen=True, kw_only=True):
     version: str = ""
     labels: dict[str, str] = {}
     plugins: tuple[str, ...] = ()
-    """The engine's plugins, each in the form ``Type/name``."""
+    """The engine's plugins, each in the form ``Type/name``, and the encoded reports of ``node_reports.py``."""
 
 
 class TlsInfo(Value, frozen=True, kw_only=True):

@@ -14,16 +14,20 @@ from typing import IO
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN, RuntimeImage
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.runtime_images import RuntimeImage
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import ImageUploadSource, upload_image
 
 
 def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, hint: str = "") -> None:
     """Raise FailedPrecondition if no node can install an image, so that the user doesn't wait for a pending task."""
-    described = [node.description for node in nodes if node.description.platform.architecture]
-    architectures = {normalize_architecture(each.platform.architecture) for each in described}
-    matching = [each for each in described if normalize_architecture(each.platform.architecture) in image.runtimes]
+    described = [node for node in nodes if node.description.platform.architecture]
+    architectures = {normalize_architecture(each.description.platform.architecture) for each in described}
+    matching = [
+        each for each in described if normalize_architecture(each.description.platform.architecture) in image.runtimes
+    ]
     if described and not matching:
         error = FailedPrecondition(
             f"cannot run {title}: it is available only for {' and '.join(sorted(image.runtimes))}, and the nodes have "
@@ -31,7 +35,7 @@ def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, 
         )
         error.add_note(hint or "add a node with that architecture, or run a container image as an ordinary service")
         raise error
-    if matching and not any(RUNTIME_PLUGIN in each.engine.plugins for each in matching):
+    if matching and not any(has_capability(each, NodeCapability.RUNTIMES) for each in matching):
         error = FailedPrecondition(f"cannot run {title}: no node can install runtimes")
         error.add_note("a node needs this version of swarmbus, the process driver, and glibc; see `swarmctl node ls`")
         raise error

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.model.firewall.report import (
     FirewallBlock,
+    FirewallReport,
     find_firewall_block,
     format_open_command,
     is_command_persistent,
@@ -46,7 +47,7 @@ class Endpoint(NamedTuple):
 
     name: str
     address: str
-    firewall: tuple[str, ...] = ()
+    firewall: FirewallReport = FirewallReport()
     """The host's firewall report."""
 
     def find_block(self, port: NodePort) -> FirewallBlock | None:

@@ -19,11 +19,11 @@ import msgspec
 
 from swarmbus.kit.bus.ports import HostPort, derive_node_ports, parse_address
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
-from swarmbus.kit.model.firewall.report import select_firewall_report
 from swarmbus.kit.model.networking.ip_addresses import is_loopback_host
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Protocol
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.operations.provision import remote_install, remote_probe
 from swarmbus.operations.provision.blocked_paths import (
     FIREWALL_RULE,
@@ -166,7 +166,9 @@ def _probe_both_directions(new: NewNode, peers: Sequence[Node]) -> _Findings:
     request = {"host": new.listen.host, "manager": manager, "token": token}
     sources = _find_source_hosts(peers)
     with host.hold_step("listen", _Listening, ports=list(map(_to_key, ports.values())), **request) as listening:
-        own = Endpoint(str(new.host), new.advertised.host or listening.address, listening.firewall)
+        own = Endpoint(
+            str(new.host), new.advertised.host or listening.address, HOST_FIREWALL.decode(listening.firewall)
+        )
         if not own.address:
             raise FailedPrecondition(f"{new.host} has no route to {manager}")
         targets: dict[NodePort, _Target] = {}
@@ -278,7 +280,7 @@ def _list_peer_ports(new: NewNode, node: Node) -> list[NodePort]:
 
 
 def _to_endpoint(node: Node) -> Endpoint:
-    return Endpoint(_get_name(node), node.status.addr, select_firewall_report(node.description.engine.plugins))
+    return Endpoint(_get_name(node), node.status.addr, HOST_FIREWALL.read(node))
 
 
 def _to_key(port: NodePort) -> tuple[int, str]:

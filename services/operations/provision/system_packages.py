@@ -7,7 +7,8 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding, list_reported_chains
+from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.operations.provision import remote_install, remote_packages
 from swarmbus.operations.provision.remote_host import RemoteHost
 
@@ -53,7 +54,7 @@ def prepare_system(host: RemoteHost, report: Callable[[str], None]) -> bool:
     """Install what tasks need, and warn about what still restricts them. Return whether anything was installed."""
     packages, found = install_packages(host, report), host.run_step("sandbox", SandboxResult)
     report_sandbox(found.profile, "" if "bwrap" in packages.missing else found.problem, report)
-    for problem, remedy in map(explain_blocked_forwarding, list_reported_chains(found.firewall)):
+    for problem, remedy in map(explain_blocked_forwarding, HOST_FIREWALL.decode(found.firewall).blocking_chains):
         report(f"warning: {problem}")
         report(f"  hint: as root on the host, run: {remedy}")
     return bool(packages.installed or (found.profile and not found.problem))

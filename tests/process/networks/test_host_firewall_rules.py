@@ -15,12 +15,14 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.model.firewall.report import (
+    FirewallReport,
     find_container_block,
     find_firewall_block,
     find_redirect_block,
     format_open_command,
 )
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.kit.runtime.host.host_firewall import read_firewall_report, read_rules_generation
 from tests.support.hosts.firewalled_host import HostShell, find_missing_requirement
 from tests.support.hosts.netns import BridgedHosts
@@ -43,10 +45,10 @@ class Host:
         self._cables = cables
         self.run = HostShell(cables.wrapper(0), directory).run
 
-    def read_report(self) -> tuple[str, ...]:
+    def read_report(self) -> FirewallReport:
         found: list[str] = []
         in_network(self._cables.namespace(0), lambda: found.extend(asyncio.run(read_firewall_report())))
-        return tuple(found)
+        return HOST_FIREWALL.decode(found)
 
     def read_generation(self) -> int | None:
         found: list[int | None] = []
@@ -189,7 +191,7 @@ def test_report_matches_real_connections_and_its_commands_open_ports(host: Host,
 )
 def test_report_is_empty_when_rules_may_admit_every_port(host: Host, script: str) -> None:
     host.run(script)
-    assert host.read_report() == ()
+    assert host.read_report() == FirewallReport()
     assert host.find_reachable(TARGETS) == TARGETS
 
 

@@ -23,8 +23,7 @@ from swarmbus.kit.model.objects import Secret, Service, Task
 from swarmbus.kit.model.specs import Mount, SecretSpec
 from swarmbus.kit.model.states import MountType, Role, TaskState
 from swarmbus.kit.model.storage.local_volumes import SLOT_SUFFIX, VolumeKey
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import Context
 from tests.shell.databases import test_database_permissions as permissions
@@ -50,7 +49,7 @@ class Cluster(permissions.Cluster):
         MemorySwarm.__init__(self, 0)
         for name in (f"n{number + 1}" for number in range(nodes)):
             description = a_node(name).description
-            engine = replace(description.engine, plugins=(RUNTIME_PLUGIN, LEASE_PLUGIN))
+            engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES, NodeCapability.LEASES))
             self.add_node(name, role=Role.MANAGER, description=replace(description, engine=engine))
         for name, secret_id in REFERENCES.secret_ids.items():
             secret = SecretSpec(annotations=specs.build_annotations(MEMBERS, name), data=b"x")

@@ -24,8 +24,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.components.user_requests import OPERATOR
@@ -47,7 +46,7 @@ FORK = Unfinished(operation=Operation.FORK, other="source")
 class Cluster(MemorySwarm):
     def __init__(self) -> None:
         super().__init__(0)
-        self.add_manager("n1", SECRET_VARIABLES_PLUGIN, CONFINEMENT_PLUGIN)
+        self.add_manager("n1", NodeCapability.SECRET_VARIABLES, NodeCapability.CONFINEMENT)
 
     def add_manager(self, name: str, *plugins: str) -> None:
         description = a_node(name).description
@@ -99,7 +98,8 @@ def test_creation_is_rejected_while_manager_runs_earlier_release() -> None:
 
 def test_user_of_one_stack_sees_that_manager_supports_databases() -> None:
     assert (
-        SECRET_VARIABLES_PLUGIN in _strip_node_details(Cluster().state.nodes[NodeId("n1")]).description.engine.plugins
+        NodeCapability.SECRET_VARIABLES
+        in _strip_node_details(Cluster().state.nodes[NodeId("n1")]).description.engine.plugins
     )
 
 

@@ -21,7 +21,7 @@ from swarmbus.kit.model.objects import EngineDescription, JobStatus, LocalVolume
 from swarmbus.kit.model.specs import Mount, Platform
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, build_local_volume_id
-from swarmbus.kit.model.storage.restore_tests import RESTORE_TEST_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, run_cli
@@ -40,7 +40,7 @@ class Cluster:
         self.copy: Service | None = None
         self.during_restore: Callable[[], object] = lambda: None
         self.server.run = self._run
-        self.set_plugins(RESTORE_TEST_PLUGIN)
+        self.set_plugins(NodeCapability.RESTORE_TESTS)
 
     def set_plugins(self, *plugins: str) -> None:
         def update(server: ControlServer) -> None:

@@ -13,8 +13,8 @@ import pytest
 from docker.errors import APIError, NotFound
 from msgspec.structs import replace
 
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.components.web_harness import WebHarness
 from tests.support.fakes.engine_stub import NETWORK, EngineStub, engine_stub
@@ -112,7 +112,7 @@ def test_container_is_created_with_cluster_network_attachment(
 ) -> None:
     client.networks.create("shop", driver="overlay", attachable=True)
     node = web.server.state.nodes[web.server.node]
-    able = replace(node.description, engine=EngineDescription(plugins=(OVERLAY_PLUGIN,)))
+    able = replace(node.description, engine=EngineDescription(plugins=(NodeCapability.OVERLAY,)))
     web.server.commit(build_update_op(replace(node, description=able)))
 
     def create(image: str) -> None:

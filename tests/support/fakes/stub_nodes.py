@@ -34,7 +34,7 @@ from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unavailable
 from swarmbus.kit.messages import overlay, routes, session
 from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, ServiceUsage, pack_rows
 from swarmbus.kit.model.ids import SessionId
-from swarmbus.kit.model.networking.network_rules import OVERLAY, OVERLAY_PLUGIN
+from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import (
@@ -50,6 +50,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.runtime import log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.fakes.fake_agents import JOIN_CONCURRENCY, FakeAgent
@@ -97,7 +98,7 @@ class StubNode(FakeAgent):
         description = NodeDescription(
             hostname=self.name,
             drivers=("fake",),
-            engine=EngineDescription(plugins=(OVERLAY_PLUGIN,)),
+            engine=EngineDescription(plugins=(NodeCapability.OVERLAY,)),
             resources=Resources(nano_cpus=10**12, memory_bytes=1 << 40),
         )
         request = session.SessionRequest(description=description, session_id=self._session_id, run=self.name)

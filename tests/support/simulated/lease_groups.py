@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, Task
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
-from swarmbus.kit.model.workloads.leases import LEASE_HOLDER, LEASE_PLUGIN, ROUTE_TO_LABEL
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.leases import LEASE_HOLDER, ROUTE_TO_LABEL
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.inputs.stored_leases import build_lease_objects, with_lease
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
@@ -26,7 +26,7 @@ class LeaseSwarm(MemorySwarm):
             self.add_lease_node(f"n{number + 1}")
 
     def add_lease_node(self, name: str) -> None:
-        engine = EngineDescription(name="fake", plugins=(LEASE_PLUGIN, OVERLAY_PLUGIN))
+        engine = EngineDescription(name="fake", plugins=(NodeCapability.LEASES, NodeCapability.OVERLAY))
         self.add_node(name, description=replace(a_node(name).description, engine=engine))
 
     def get_slot_task(self, slot: int) -> Task:

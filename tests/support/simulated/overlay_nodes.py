@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.fakes.control_server import ControlServer
 
 
 def with_overlay_support(node: Node, *drivers: str) -> Node:
     """Return a node with overlay networks and these drivers."""
-    engine = replace(node.description.engine, name="engine", plugins=(OVERLAY_PLUGIN,))
+    engine = replace(node.description.engine, name="engine", plugins=(NodeCapability.OVERLAY,))
     return replace(node, description=replace(node.description, drivers=drivers, engine=engine))
 
 

@@ -16,10 +16,10 @@ from swarmbus.gateway.core.http.virtual_hosts import VirtualHosts
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.messages.routes import Backend, PortProblem, Route, WatchRoutes
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.port_policies import TASK_SOCKET_PLUGIN
 from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, SecretSpec
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.components.user_requests import build_spec
 from tests.unit.dispatcher.test_route_settings import Harness
@@ -35,7 +35,7 @@ def test_route_has_only_sockets_on_upgraded_nodes_even_if_port_lost_its_options(
     harness = Harness(IngressConfig(), SPEC.task)
     assert harness.route().backends == ()
     node = harness.state.nodes[NodeId("n1")]
-    engine = replace(node.description.engine, plugins=(TASK_SOCKET_PLUGIN,))
+    engine = replace(node.description.engine, plugins=(NodeCapability.TASK_SOCKET,))
     harness.write(build_update_op(replace(node, description=replace(node.description, engine=engine))))
     harness.builder.refresh(harness.state)
     route = harness.route()

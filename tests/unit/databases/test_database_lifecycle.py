@@ -37,7 +37,7 @@ from swarmbus.kit.model.objects import NodeStatus, Secret, Service, Task
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import create
 from tests.support.simulated.convergence import MemorySwarm, a_node
 
@@ -223,7 +223,7 @@ class Cluster(MemorySwarm):
         super().__init__(0)
         for name in ("n1", "n2"):
             description = a_node(name).description
-            engine = replace(description.engine, plugins=(RUNTIME_PLUGIN,))
+            engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES,))
             self.add_node(name, description=replace(description, engine=engine))
         for name, secret_id in SECRET_IDS.items():
             self.write(create(Secret(id=secret_id, spec=SecretSpec(annotations=Annotations(name=name), data=b"x"))))

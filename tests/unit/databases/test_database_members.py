@@ -40,16 +40,13 @@ from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.messages.task_reports import StatusResult
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.ids import NodeId, SecretId
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Secret, Service, Task
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_volume_key
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.task_reports import StatusReport, StatusWarning
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
@@ -88,7 +85,15 @@ class Cluster(MemorySwarm):
 
     def add_host(self, name: str, role: Role = Role.WORKER) -> NodeId:
         description = a_node(name).description
-        engine = replace(description.engine, plugins=(RUNTIME_PLUGIN, LEASE_PLUGIN, CONFINEMENT_PLUGIN, OVERLAY_PLUGIN))
+        engine = replace(
+            description.engine,
+            plugins=(
+                NodeCapability.RUNTIMES,
+                NodeCapability.LEASES,
+                NodeCapability.CONFINEMENT,
+                NodeCapability.OVERLAY,
+            ),
+        )
         return self.add_node(name, description=replace(description, engine=engine), role=role).id
 
     def add_database(self, database: Database, image: str = "") -> None:

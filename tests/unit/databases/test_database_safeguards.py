@@ -31,7 +31,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, get_volume_key
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.running import run_async
@@ -54,7 +54,8 @@ class Cluster(MemorySwarm):
         super().__init__(0)
         description = a_node("n1").description
         self.add_node(
-            "n1", description=replace(description, engine=replace(description.engine, plugins=(RUNTIME_PLUGIN,)))
+            "n1",
+            description=replace(description, engine=replace(description.engine, plugins=(NodeCapability.RUNTIMES,))),
         )
 
     def add(self, database: Database, origin: Origin | None = None, image: str = "") -> None:

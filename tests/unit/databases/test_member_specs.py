@@ -19,8 +19,7 @@ from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import Availability, FailureAction, Role
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from tests.support.simulated.convergence import a_node
 
 INSTANCE = replace(definitions.build_instance("shop_db", Engine.POSTGRES, 18, "0a0a"), generation="1b1b")
@@ -110,13 +109,13 @@ def test_member_definition_is_rejected_when_it_differs_from_spec(changes: dict[s
         definitions.parse_database(replace(spec, annotations=replace(spec.annotations, labels=labels)))
 
 
-def build_node(name: str, role: Role = Role.MANAGER, plugins: tuple[str, ...] = (LEASE_PLUGIN,)) -> Node:
+def build_node(name: str, role: Role = Role.MANAGER, plugins: tuple[str, ...] = (NodeCapability.LEASES,)) -> Node:
     node = a_node(name)
     description = replace(
         node.description,
         drivers=("process",),
         platform=replace(node.description.platform, architecture="x86_64"),
-        engine=replace(node.description.engine, plugins=(RUNTIME_PLUGIN, *plugins)),
+        engine=replace(node.description.engine, plugins=(NodeCapability.RUNTIMES, *plugins)),
     )
     return replace(node, id=NodeId(name), role=role, description=description)
 

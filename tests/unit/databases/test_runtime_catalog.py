@@ -18,7 +18,8 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.syntax.image_names import find_image_stack
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN, RuntimeImage, is_runtime_image
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.runtime_images import RuntimeImage, is_runtime_image
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes
 
 POSTGRES = {"database": (Engine.POSTGRES, 18)}
@@ -61,8 +62,12 @@ def test_runtime_image_needs_node_with_its_architecture_and_plugin() -> None:
         platform, engine = Platform(os="linux", architecture=architecture), EngineDescription(plugins=plugins)
         return Node(id=NodeId(architecture), description=NodeDescription(platform=platform, engine=engine))
 
-    image, foreign, old = build_runtime_image(POSTGRES), build_node("s390x", RUNTIME_PLUGIN), build_node("x86_64")
-    check_runtime_nodes([foreign, old, build_node("x86_64", RUNTIME_PLUGIN)], image, "postgres:18")
+    image, foreign, old = (
+        build_runtime_image(POSTGRES),
+        build_node("s390x", NodeCapability.RUNTIMES),
+        build_node("x86_64"),
+    )
+    check_runtime_nodes([foreign, old, build_node("x86_64", NodeCapability.RUNTIMES)], image, "postgres:18")
     with pytest.raises(FailedPrecondition, match=r"only for .*x86_64, and the nodes have s390x"):
         check_runtime_nodes([foreign], image, "postgres:18")
     with pytest.raises(FailedPrecondition, match="no node can install runtimes"):

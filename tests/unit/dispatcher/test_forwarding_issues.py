@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.kit.model.firewall.forwarding import build_forwarding_report, list_reported_chains
+from swarmbus.kit.model.firewall.forwarding import build_forwarding_report
+from swarmbus.kit.model.firewall.report import FirewallReport
 from swarmbus.kit.model.ids import NetworkId
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import DriverConfig, NetworkAttachmentConfig
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.support.simulated.diagnosis import why
 
@@ -22,7 +24,8 @@ REMEDY = "as root on n1, run: firewall-cmd --permanent --zone=trusted --add-inte
 
 @pytest.mark.parametrize(("internal", "expected"), [(False, [REMEDY]), (True, [])])
 def test_blocked_forwarding_is_issue_when_task_needs_it(internal: bool, expected: list[str]) -> None:
-    swarm, engine = MemorySwarm(0), EngineDescription(plugins=(OVERLAY_PLUGIN, *build_forwarding_report(RULESET)))
+    report = FirewallReport(blocking_chains=build_forwarding_report(RULESET))
+    swarm, engine = MemorySwarm(0), EngineDescription(plugins=(NodeCapability.OVERLAY, *HOST_FIREWALL.encode(report)))
     swarm.add_node("n1", description=replace(a_node("n1").description, engine=engine))
     swarm.create_network("shop", internal=internal, driver=DriverConfig(name="overlay"))
     assert not why(swarm.planning.pending, "n1", swarm.now).issues
@@ -33,4 +36,5 @@ def test_blocked_forwarding_is_issue_when_task_needs_it(internal: bool, expected
 
 
 def test_node_cannot_put_other_commands_into_forwarding_remedy() -> None:
-    assert not list_reported_chains(["HostFirewall/egress/inet $(id) forward", "HostFirewall/egress/inet a b; reboot"])
+    entries = ["HostFirewall/egress/inet $(id) forward", "HostFirewall/egress/inet a b; reboot"]
+    assert not HOST_FIREWALL.decode(entries).blocking_chains

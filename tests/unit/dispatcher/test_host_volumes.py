@@ -18,11 +18,12 @@ from swarmbus.kit.messages import control
 from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
 from swarmbus.kit.messages.input_limits import truncate_to_size_limit
 from swarmbus.kit.model.objects import EngineDescription, Extension, LocalVolume, Node, Service
-from swarmbus.kit.model.security.host_volumes import list_host_volumes, reports_host_volumes, to_host_volume_plugins
+from swarmbus.kit.model.security.host_volumes import build_host_volume_report, list_host_volumes, reports_host_volumes
 from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, Mount, Replicated, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
+from swarmbus.kit.model.typed_data.node_reports import HOST_VOLUMES
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import create
@@ -43,7 +44,10 @@ COPY = LocalVolume(id=build_local_volume_id("n1", DATA), node_id="n1", held=Held
 
 
 def node_with(*volumes: VolumeKey, mounted: tuple[VolumeKey, ...] = ()) -> Node:
-    node, engine = a_node("n1"), EngineDescription(plugins=to_host_volume_plugins(volumes, mounted))
+    node, engine = (
+        a_node("n1"),
+        EngineDescription(plugins=HOST_VOLUMES.encode(build_host_volume_report(volumes, mounted))),
+    )
     return replace(node, description=replace(node.description, engine=engine))
 
 

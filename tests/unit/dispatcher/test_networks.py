@@ -17,7 +17,7 @@ from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.cluster_specs import NetworkingConfig
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.networking.network_rules import INGRESS, ROUTER
-from swarmbus.kit.model.networking.subnets import to_subnet_plugins
+from swarmbus.kit.model.networking.subnets import build_subnet_report
 from swarmbus.kit.model.objects import NetworkAddresses
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -32,6 +32,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import EndpointMode, FailureAction, PublishMode, TaskState, UpdateState
+from swarmbus.kit.model.typed_data.node_reports import HOST_SUBNETS
 from swarmbus.kit.state.transaction import ConflictReason, build_remove_op, build_update_op
 from tests.support.oracles.core_invariants import check_address_leases
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
@@ -136,7 +137,7 @@ def test_allocated_subnets_avoid_node_addresses_and_nearby_ranges() -> None:
 def test_allocated_subnets_avoid_engine_networks_and_routes(pool: str, used: list[str], expected: str) -> None:
     swarm = MemorySwarm(1)
     description = swarm.state.nodes[NodeId("n1")].description
-    engine = _replace(description.engine, plugins=(*to_subnet_plugins(used), "Subnet/malformed"))
+    engine = _replace(description.engine, plugins=(*HOST_SUBNETS.encode(build_subnet_report(used)), "Subnet/malformed"))
     swarm.change_node("n1", description=_replace(description, engine=engine))
     set_pools(swarm, pool, size=24)
     assert swarm.create_network("a").ipam[0].subnet == expected

@@ -8,18 +8,11 @@ from msgspec.structs import replace
 from swarmbus.agent.core.driver_results import build_node_exit
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import EngineDescription, Task
-from swarmbus.kit.model.specs import (
-    ContainerSpec,
-    Global,
-    Mount,
-    ReplicatedJob,
-    RestartPolicy,
-    TaskSpec,
-    UpdateConfig,
-)
+from swarmbus.kit.model.specs import ContainerSpec, Global, Mount, ReplicatedJob, RestartPolicy, TaskSpec, UpdateConfig
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
-from swarmbus.kit.model.status.node_conditions import DISK_FULL_PLUGIN, NodeCondition, get_node_conditions
+from swarmbus.kit.model.status.node_conditions import NodeCondition, get_node_conditions
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.typed_data.node_reports import HAS_FULL_DISK
 from tests.support.simulated.convergence import MemorySwarm, a_node
 from tests.unit.dispatcher.test_volume_pinning import with_volume
 
@@ -30,7 +23,7 @@ N1 = NodeId("n1")
 
 
 def describe(swarm: MemorySwarm, name: str, *conditions: NodeCondition) -> None:
-    plugins = (DISK_FULL_PLUGIN,) if NodeCondition.DISK_FULL in conditions else ()
+    plugins = HAS_FULL_DISK.encode(NodeCondition.DISK_FULL in conditions)
     drivers = ("fake",) if NodeCondition.ENGINE_DOWN in conditions else ("docker", "fake")
     engine = EngineDescription(name="docker", plugins=plugins)
     swarm.change_node(name, description=replace(a_node(name).description, engine=engine, drivers=drivers))

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -30,6 +29,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, FailureAction, MountType, NodeState, PublishMode, TaskState
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -163,7 +163,7 @@ def test_overlay_driver_of_docker_engine_does_not_qualify_node_for_cluster_overl
     swarm = make_cluster(
         node_with_plugins("engine", "Network/overlay"),
         node_with_plugins("quiet"),
-        node_with_plugins("has", OVERLAY_PLUGIN),
+        node_with_plugins("has", NodeCapability.OVERLAY),
     )
     network = swarm.create_network("wide", "10.9.0.0/24", driver=DriverConfig(name="overlay"))
     task = TaskSpec(driver="fake", networks=(NetworkAttachmentConfig(target=network.id),))

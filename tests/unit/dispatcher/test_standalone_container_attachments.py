@@ -19,10 +19,10 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, P
 from swarmbus.kit.messages.networks import RemoveNetworkRequest
 from swarmbus.kit.messages.standalone_containers import AttachContainer, AttachContainerReply, DetachContainer
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, Service
 from swarmbus.kit.model.specs import DriverConfig, NetworkAttachmentConfig
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 
@@ -35,7 +35,7 @@ def swarm() -> MemorySwarm:
     made = MemorySwarm(0)
     for name in ("n1", "n2"):
         description = _replace(
-            a_node(name).description, drivers=("docker",), engine=EngineDescription(plugins=(OVERLAY_PLUGIN,))
+            a_node(name).description, drivers=("docker",), engine=EngineDescription(plugins=(NodeCapability.OVERLAY,))
         )
         made.add_node(name, description=description)
     made.create_network("shop", attachable=True, driver=DriverConfig(name="overlay"))

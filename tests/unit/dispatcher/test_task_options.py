@@ -16,7 +16,7 @@ from swarmbus.kit.messages.control import build_spec_update
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.networking.ingress import OPTIONS, apply_ingress_options
-from swarmbus.kit.model.networking.port_policies import TASK_OPTIONS_PLUGIN, get_task_options
+from swarmbus.kit.model.networking.port_policies import get_task_options
 from swarmbus.kit.model.objects import PortStatus, Secret
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -32,6 +32,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import TaskState, UpdateOrder
 from swarmbus.kit.model.syntax.scaling_syntax import parse_canary_steps
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import create
 from tests.support.simulated.canary_releases import CanarySwarm
 
@@ -92,7 +93,7 @@ def update(
 def start_cluster(options: dict[str, str], as_labels: bool = False, upgraded: int = 3) -> CanarySwarm:
     swarm = CanarySwarm()
     for node in list(swarm.state.nodes.values())[:upgraded]:
-        engine = replace(node.description.engine, plugins=(TASK_OPTIONS_PLUGIN,))
+        engine = replace(node.description.engine, plugins=(NodeCapability.TASK_OPTIONS,))
         swarm.change_node(node.id, description=replace(node.description, engine=engine))
     update(swarm, "v1", options, as_labels=as_labels)
     return swarm

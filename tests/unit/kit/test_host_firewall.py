@@ -19,6 +19,7 @@ from swarmbus.kit.model.published_addresses import (
 )
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, Protocol
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 
 UFW = ("HostFirewall/4/tcp/closed/1-21,23-442,444-5431/ufw allow", "HostFirewall/4/tcp/limited/5432-5432/ufw allow")
 FIREWALLD = """*filter
@@ -121,7 +122,9 @@ def test_many_nodes_share_one_description() -> None:
 
 @pytest.mark.parametrize("tool", ["ufw allow; reboot", "nft inet $(id) input", "rm -rf x", "iptables filter INPUT\n"])
 def test_node_cannot_put_other_commands_into_remedy(tool: str) -> None:
-    assert find_firewall_block([f"HostFirewall/4/tcp/closed/1-99/{tool}"], 80, Protocol.TCP) is None
+    assert (
+        find_firewall_block(HOST_FIREWALL.decode([f"HostFirewall/4/tcp/closed/1-99/{tool}"]), 80, Protocol.TCP) is None
+    )
 
 
 @pytest.mark.parametrize(

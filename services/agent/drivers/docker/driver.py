@@ -54,10 +54,11 @@ from swarmbus.kit.errors import AlreadyExists, Details, ErrorReason, NotFound
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, is_cluster_network
-from swarmbus.kit.model.networking.subnets import to_subnet_plugins
+from swarmbus.kit.model.networking.subnets import build_subnet_report
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import Resources
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.typed_data.node_reports import HOST_SUBNETS
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.host.resolver import standalone_resolver_path
 from swarmbus.kit.runtime.notifier import ChangeNotifier
@@ -256,7 +257,7 @@ class DockerDriver:
         enforced = {"cpu": info.cpu_quota, "memory": info.memory_limit, "pids": info.pids_limit}
         labels = dict(label.partition("=")[::2] for label in info.labels or ())
         plugins = tuple(f"{kind}/{name}" for kind, names in sorted(info.plugins.items()) for name in names or ())
-        plugins += to_subnet_plugins(engine.subnets)
+        plugins += HOST_SUBNETS.encode(build_subnet_report(engine.subnets))
         return Fingerprint(
             healthy=True,
             version=info.version,

@@ -17,8 +17,9 @@ from itertools import chain
 
 from swarmbus.kit.model.cluster_specs import NetworkingConfig
 from swarmbus.kit.model.networking.network_rules import OVERLAY, ROUTER
-from swarmbus.kit.model.networking.subnets import parse_subnet_plugins, with_default_gateway, with_reserved_address
+from swarmbus.kit.model.networking.subnets import with_default_gateway, with_reserved_address
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec
+from swarmbus.kit.model.typed_data.node_reports import HOST_SUBNETS
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.view import StoreView
 
@@ -107,8 +108,7 @@ def _iter_ranges_to_avoid(view: StoreView) -> Iterator[Iterable[IPv4Network]]:
     The ranges around the nodes' addresses may contain DNS servers or databases, which tasks couldn't reach if a new
     network used the same addresses. Docker Swarm allocates its next subnets right after those that it has.
     """
-    plugins = {each for node in view.nodes.values() for each in node.description.engine.plugins}
-    used = {*parse_subnet_plugins(plugins)}
+    used = {each for node in view.nodes.values() for each in HOST_SUBNETS.read(node)}
     narrow = {each for each in used if each.prefixlen >= NEARBY_PREFIX_LENGTH}
     addresses = (*_node_addresses(view), *(each.network_address for each in narrow))
     nearby = {IPv4Network((address, NEARBY_PREFIX_LENGTH), strict=False) for address in addresses}

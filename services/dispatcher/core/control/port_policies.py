@@ -13,7 +13,6 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
 from swarmbus.kit.model.networking.port_policies import (
     HTPASSWD_HINT,
-    TASK_OPTIONS_PLUGIN,
     find_error_page_problem,
     find_htpasswd_problem,
     get_basic_auth_secret_names,
@@ -25,6 +24,8 @@ from swarmbus.kit.model.networking.port_policies import (
 from swarmbus.kit.model.objects import Config, Node, Secret, Service
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import NodeState, PublishMode
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_canary_status
@@ -129,7 +130,7 @@ def _list_ingress_ports(spec: ServiceSpec) -> list[PortConfig]:
 
 def _find_node_without_task_options(view: StoreView) -> Node | None:
     nodes = (each for each in view.nodes.values() if each.status.state is not NodeState.DOWN)
-    return next((each for each in nodes if TASK_OPTIONS_PLUGIN not in each.description.engine.plugins), None)
+    return next((each for each in nodes if not has_capability(each, NodeCapability.TASK_OPTIONS)), None)
 
 
 def _iter_required_options(spec: ServiceSpec) -> Iterator[tuple[str, tuple[str, ...]]]:

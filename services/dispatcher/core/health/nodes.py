@@ -16,9 +16,7 @@ from swarmbus.dispatcher.core.control.nodes import find_raft_member
 from swarmbus.dispatcher.core.health.context import IssueContext, format_finding, is_node_down
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, describe_node_outage
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.health.remedies import (
-    suggest_directory_fix,
-)
+from swarmbus.dispatcher.core.health.remedies import suggest_directory_fix
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
 from swarmbus.dispatcher.core.local_volumes.problems import (
@@ -29,13 +27,10 @@ from swarmbus.dispatcher.core.local_volumes.problems import (
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    is_standalone_container_task,
-    is_task_active,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task, is_task_active
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding, list_reported_chains
+from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Node
@@ -57,6 +52,7 @@ from swarmbus.kit.model.status.node_status_messages import (
     has_duplicate_identity,
 )
 from swarmbus.kit.model.syntax.time_format import format_size
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 
 GIB = 1 << 30
 LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
@@ -97,7 +93,7 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
 
 def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     """A firewall that blocks forwarding is an issue only while the node has a task that it affects."""
-    for chain in list_reported_chains(node.description.engine.plugins):
+    for chain in HOST_FIREWALL.read(node).blocking_chains:
         tasks = filter(is_task_active, context.state.tasks.get_node_tasks(node.id).values())
         networks = (context.state.networks.get(each.network_id) for task in tasks for each in task.networks)
         if any(each and is_overlay(each) and not each.spec.internal for each in networks):

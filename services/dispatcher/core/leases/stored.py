@@ -19,14 +19,10 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Role, TaskState
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.leases import (
-    LEASE_LABEL,
-    LEASE_PLUGIN,
-    get_lease_duration_s,
-    get_lease_scope,
-    has_lease,
-)
+from swarmbus.kit.model.workloads.leases import LEASE_LABEL, get_lease_duration_s, get_lease_scope, has_lease
 from swarmbus.kit.state.view import StoreView
 
 
@@ -125,8 +121,7 @@ def describe_lease(view: StoreView, service: Service) -> ServiceLease:
 
 def lacks_lease_support(node: Node) -> bool:
     """Return whether a node is known to run a release without leases."""
-    plugins = node.description.engine.plugins
-    return bool(plugins) and LEASE_PLUGIN not in plugins
+    return bool(node.description.engine.plugins) and not has_capability(node, NodeCapability.LEASES)
 
 
 def find_managers_without_leases(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:

@@ -42,29 +42,17 @@ from swarmbus.dispatcher.core.routing.route_policies import (
     with_task_socket,
 )
 from swarmbus.dispatcher.core.routing.single_backends import has_process, list_single_backend
-from swarmbus.kit.messages.routes import (
-    FAKE_CONTAINER_PREFIX,
-    Backend,
-    MoreBackends,
-    PortProblem,
-    Route,
-    RouteTable,
-)
+from swarmbus.kit.messages.routes import FAKE_CONTAINER_PREFIX, Backend, MoreBackends, PortProblem, Route, RouteTable
 from swarmbus.kit.model import objects
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.networking.ingress import (
-    get_wake_timeout_s,
-)
-from swarmbus.kit.model.networking.port_policies import (
-    TASK_SOCKET_PLUGIN,
-    get_task_options,
-    is_restricted,
-    list_required_options,
-)
+from swarmbus.kit.model.networking.ingress import get_wake_timeout_s
+from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
 from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
@@ -638,7 +626,7 @@ def _node_fields_for_backends(node: objects.Node) -> object:
 
 
 def _supports_task_socket(node: objects.Node) -> bool:
-    return TASK_SOCKET_PLUGIN in node.description.engine.plugins
+    return has_capability(node, NodeCapability.TASK_SOCKET)
 
 
 def _drain_disconnected_backends(view: StoreView, backends: Sequence[Backend]) -> tuple[Backend, ...]:

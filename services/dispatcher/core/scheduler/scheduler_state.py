@@ -10,21 +10,25 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import task_group
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import driver_capability_name, plugin_capability_name
+from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import (
+    driver_capability_name,
+    node_capability_name,
+    plugin_capability_name,
+)
 from swarmbus.dispatcher.core.scheduler.node_index.queue import SchedulingQueue
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import ResourceReservations
 from swarmbus.dispatcher.core.scheduler.pending_tasks import PendingTasks
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
-from swarmbus.kit.model.networking.network_rules import OVERLAY, OVERLAY_PLUGIN
+from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.objects import Network, SpecVersion
 from swarmbus.kit.model.specs import EndpointSpec, Resources, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN, are_secret_variables_allowed
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, is_confined
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.validation.secret_variables import are_secret_variables_allowed
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN, has_lease
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN, needs_runtimes
-from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
+from swarmbus.kit.model.workloads.leases import has_lease
+from swarmbus.kit.model.workloads.runtime_images import needs_runtimes
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 FIRST_INTERVAL_S = 1.0
@@ -224,15 +228,15 @@ def _required_capabilities(task: TaskSpec, networks: Mapping[NetworkId, Network]
     """Yield the required node capabilities: the task's driver, and the plugins for its volumes, networks, and logs."""
     yield driver_capability_name(task.driver)
     if is_confined(task):
-        yield plugin_capability_name(*CONFINEMENT_PLUGIN.split("/"))
+        yield node_capability_name(NodeCapability.CONFINEMENT)
     if needs_runtimes(task):
-        yield plugin_capability_name(*RUNTIME_PLUGIN.split("/"))
+        yield node_capability_name(NodeCapability.RUNTIMES)
     if has_lease(task):
-        yield plugin_capability_name(*LEASE_PLUGIN.split("/"))
+        yield node_capability_name(NodeCapability.LEASES)
     if task.container.privileged:
-        yield plugin_capability_name(*PRIVILEGED_PLUGIN.split("/"))
+        yield node_capability_name(NodeCapability.PRIVILEGED)
     if task.driver != "process" and are_secret_variables_allowed(task):
-        yield plugin_capability_name(*SECRET_VARIABLES_PLUGIN.split("/"))
+        yield node_capability_name(NodeCapability.SECRET_VARIABLES)
     if task.copies is not None and task.copies.engine:
         yield driver_capability_name(task.copies.engine)
     for mount in task.container.mounts:
@@ -242,7 +246,11 @@ def _required_capabilities(task: TaskSpec, networks: Mapping[NetworkId, Network]
         network = networks.get(attachment.target)
         if network is not None and network.spec.driver.name:
             driver = network.spec.driver.name
-            yield plugin_capability_name(*(OVERLAY_PLUGIN.split("/") if driver == OVERLAY else ("Network", driver)))
+            yield (
+                node_capability_name(NodeCapability.OVERLAY)
+                if driver == OVERLAY
+                else plugin_capability_name("Network", driver)
+            )
     if task.log_driver.name not in {"", "none"}:
         yield plugin_capability_name("Log", task.log_driver.name)
 

@@ -8,15 +8,12 @@ from typing import Final
 from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState, Role
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
 
 MANAGERS_MIN: Final = 3
 """With fewer managers, the loss of one host can cost the quorum, without which there is no failover."""
@@ -33,15 +30,15 @@ def list_architectures(spec: ServiceSpec) -> tuple[str, ...]:
 
 def can_run_database(node: Node, database: Database, architectures: Sequence[str]) -> bool:
     """Return whether a node can take a new archiver of a database. The server's constraints don't apply to it."""
-    plugins = node.description.engine.plugins
+    capabilities = CAPABILITIES.read(node)
     return (
         node.status.state is NodeState.READY
         and node.spec.availability is Availability.ACTIVE
         and "process" in node.description.drivers
-        and RUNTIME_PLUGIN in plugins
+        and NodeCapability.RUNTIMES in capabilities
         and (get_architecture(node) in architectures or not architectures)
-        and (OVERLAY_PLUGIN in plugins or not database.has_network)
-        and (CONFINEMENT_PLUGIN in plugins or not database.is_confined)
+        and (NodeCapability.OVERLAY in capabilities or not database.has_network)
+        and (NodeCapability.CONFINEMENT in capabilities or not database.is_confined)
     )
 
 
@@ -51,7 +48,7 @@ def check_managers(nodes: Iterable[Node], name: str) -> None:
     Every node reports the plugin for secret variables, starting with the release that added databases.
     """
     managers = (each for each in nodes if each.role is Role.MANAGER and each.backed_up_at is None)
-    older = [x.name or x.id for x in managers if SECRET_VARIABLES_PLUGIN not in x.description.engine.plugins]
+    older = [x.name or x.id for x in managers if not has_capability(x, NodeCapability.SECRET_VARIABLES)]
     if older:
         error = FailedPrecondition(
             f"cannot create database {name}: every manager must run a version with managed databases"
@@ -74,7 +71,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
         reason = f"it needs {MANAGERS_MIN} managers, and the cluster has {len(managers)}"
         raise _build_error(database, reason, ", and ".join(steps))
     # Every node's gateway serves the database's port, and an earlier release would send clients to standbys too.
-    if older := [each for each in current if LEASE_PLUGIN not in each.description.engine.plugins]:
+    if older := [each for each in current if not has_capability(each, NodeCapability.LEASES)]:
         reason = f"every node must run a version with leases, unlike {_join_names(older, ', ')}"
         raise _build_error(database, reason, "run `swarmctl node upgrade`, or remove the nodes that are gone")
     able = [each for each in current if can_run_database(each, database, architectures)]

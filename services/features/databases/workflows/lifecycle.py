@@ -69,7 +69,9 @@ from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, CONFINEMENT_REQUIREMENTS, is_confined
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS, is_confined
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
 from swarmbus.operations.task_replacements import explain_failed_start
@@ -202,7 +204,7 @@ async def new_database(
     confine = confine or (source is not None and source.is_confined) or await context.is_operator()
     if stack and (source is None or source.stack != stack):
         confine = confine or any(get_stack_name(each) == stack and is_confined(each.spec.task) for each in services)
-    if confine and not any(CONFINEMENT_PLUGIN in each.description.engine.plugins for each in nodes):
+    if confine and not any(has_capability(each, NodeCapability.CONFINEMENT) for each in nodes):
         error = FailedPrecondition(f"cannot create database {name}: it must be confined, and no node can do that")
         error.add_note(f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks")
         raise error

@@ -14,6 +14,7 @@ from swarmbus.kit.model.firewall.report import find_container_block, find_firewa
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 
 ALLOW_FLAG: Final = "--allow-blocked-ports"
 
@@ -37,10 +38,10 @@ def check_firewalls(
 def _was_served(spec: ServiceSpec, blocked: BlockedPort, node: Node) -> bool:
     """Return whether Docker Swarm admitted the clients. Both clusters publish a port in host mode in the same way."""
     ports = (x for x in spec.endpoint.ports if x.protocol is blocked.protocol and x.publish_mode is PublishMode.INGRESS)
-    plugins, version = node.description.engine.plugins, 6 if ":" in node.status.addr else 4
+    report, version = HOST_FIREWALL.read(node), 6 if ":" in node.status.addr else 4
     for port in (each.published_port for each in ports if blocked.first <= each.published_port <= blocked.last):
         # Only a rule for forwarded packets, which differs from the host's own, applies to the routing mesh.
-        block = find_container_block(plugins, port, blocked.protocol, version)
-        if block in {None, find_firewall_block(plugins, port, blocked.protocol, version)}:
+        block = find_container_block(report, port, blocked.protocol, version)
+        if block in {None, find_firewall_block(report, port, blocked.protocol, version)}:
             return spec.mode != Replicated(replicas=0)
     return False

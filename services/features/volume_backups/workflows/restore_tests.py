@@ -41,11 +41,13 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_reference_names
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, RESTORE_TEST_PLUGIN, OriginalTask
+from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, OriginalTask
 from swarmbus.kit.model.storage.volume_copies import build_shell_command
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.secret_variables import select_secret_variables_label
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, is_confined
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import has_unset_isolation
@@ -188,11 +190,11 @@ def _find_node_problem(task: specs.TaskSpec, node: Node) -> str:
         return f"has no {task.driver} driver"
     if architectures.isdisjoint(("", description.platform.architecture)):
         return "has another architecture"
-    if is_confined(task) and CONFINEMENT_PLUGIN not in description.engine.plugins:
+    if is_confined(task) and not has_capability(node, NodeCapability.CONFINEMENT):
         return "cannot confine native processes"
     # An earlier release can run only a container whose settings and files cannot contain templates.
     may_have_templates = container.secrets or container.configs or b"{{" in msgspec.json.encode(container)
-    if RESTORE_TEST_PLUGIN not in description.engine.plugins and (task.driver not in CONTAINED or may_have_templates):
+    if not has_capability(node, NodeCapability.RESTORE_TESTS) and (task.driver not in CONTAINED or may_have_templates):
         return "runs an earlier version, which cannot give the copy the service's volume names; upgrade the node"
     return ""
 

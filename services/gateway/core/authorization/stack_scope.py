@@ -22,10 +22,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.rebalance import Move
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.cluster_specs import ClusterSpec
-from swarmbus.kit.model.firewall.report import select_firewall_report
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
-from swarmbus.kit.model.networking.port_policies import FIREWALL_PLUGIN
 from swarmbus.kit.model.objects import (
     Cluster,
     Config,
@@ -47,10 +44,8 @@ from swarmbus.kit.model.specs import Annotations, NodeSpec
 from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.syntax.wildcards import NameSet
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, HOST_FIREWALL
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 OwnedT = TypeVar("OwnedT", Service, Secret, Config, Network, Volume)
 ValueT = TypeVar("ValueT")
@@ -223,26 +218,26 @@ def _strip_node_details(node: Node) -> Node:
     is_manager = node.role is Role.MANAGER
     description, status = node.description, node.status
     needed = {
-        OVERLAY_PLUGIN,
-        CONFINEMENT_PLUGIN,
-        FIREWALL_PLUGIN,
-        RUNTIME_PLUGIN,
-        SECRET_VARIABLES_PLUGIN,
-        LEASE_PLUGIN,
+        NodeCapability.OVERLAY,
+        NodeCapability.CONFINEMENT,
+        NodeCapability.TASK_FIREWALL,
+        NodeCapability.RUNTIMES,
+        NodeCapability.SECRET_VARIABLES,
+        NodeCapability.LEASES,
     }
-    plugins = tuple(each for each in description.engine.plugins if each in needed)
-    plugins += select_firewall_report(description.engine.plugins)
     labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}
+    visible = NodeDescription(
+        hostname=description.hostname,
+        platform=description.platform,
+        engine=EngineDescription(labels=labels),
+        drivers=description.drivers,
+    )
+    visible = CAPABILITIES.add(visible, CAPABILITIES.read(node) & needed)
     return Node(
         id=node.id,
         meta=node.meta,
         spec=NodeSpec(annotations=Annotations(name=node.spec.annotations.name), availability=node.spec.availability),
-        description=NodeDescription(
-            hostname=description.hostname,
-            platform=description.platform,
-            engine=EngineDescription(plugins=plugins, labels=labels),
-            drivers=description.drivers,
-        ),
+        description=HOST_FIREWALL.add(visible, HOST_FIREWALL.read(node)),
         status=NodeStatus(
             state=status.state, since=status.since, archived=status.archived, addr=status.addr if is_manager else ""
         ),

@@ -8,20 +8,21 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.model.firewall.report import (
     FirewallBlock,
+    FirewallReport,
     find_container_block,
     find_firewall_block,
     find_redirect_block,
     format_open_command,
     is_command_persistent,
-    select_firewall_report,
 )
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.served_ports import list_served_ports
-from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription, NodeStatus, Service
+from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus, Service
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, NodeState, Protocol, PublishMode
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
 NAMES_MAX: Final = 3
@@ -74,9 +75,9 @@ class NodeFirewalls:
 
     def __init__(self, nodes: Iterable[Node]) -> None:
         self._ready = [each for each in nodes if each.status.state is NodeState.READY]
-        self._groups: dict[tuple[tuple[str, ...], int], list[Node]] = {}
+        self._groups: dict[tuple[FirewallReport, int], list[Node]] = {}
         for node in self._ready:
-            if report := select_firewall_report(node.description.engine.plugins):
+            if (report := HOST_FIREWALL.read(node)).blocks:
                 self._groups.setdefault((report, 6 if ":" in node.status.addr else 4), []).append(node)
 
     @property
@@ -152,12 +153,12 @@ class NodeFirewalls:
 
 
 def find_blocked_host_ports(
-    report: tuple[str, ...], address: str, spec: ServiceSpec, ports: Iterable[PortConfig] | None = None
+    report: FirewallReport, address: str, spec: ServiceSpec, ports: Iterable[PortConfig] | None = None
 ) -> list[BlockedPort]:
     """Return the blocked ports on the local host, which has this address and runs the service."""
     node = Node(
         id=NodeId(""),
-        description=NodeDescription(engine=EngineDescription(plugins=report)),
+        description=HOST_FIREWALL.add(NodeDescription(), report),
         status=NodeStatus(state=NodeState.READY, addr=address),
     )
     return [each._replace(nodes=()) for each in NodeFirewalls((node,)).find_blocked_ports(spec, ports, {node.id})]
@@ -182,7 +183,7 @@ def _is_on_loopback(node: Node) -> bool:
 
 
 def _find_blocks(
-    report: tuple[str, ...],
+    report: FirewallReport,
     version: int,
     spec: ServiceSpec,
     port: PortConfig,

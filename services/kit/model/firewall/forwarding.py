@@ -1,23 +1,19 @@
 """Finds the firewall chains that block traffic from tasks on overlay networks to external networks.
 
-In nftables, one chain can drop a packet that another chain accepts, so a swarmbus rule can't override other chains. A
-node's firewall report has the entry ``HostFirewall/egress/FAMILY TABLE CHAIN`` for each of them.
+In nftables, one chain can drop a packet that another chain accepts, so a swarmbus rule can't override other chains.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
 
-from swarmbus.kit.model.firewall.report import HOST_FIREWALL_PREFIX, select_firewall_report
 from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 
-_PREFIX: Final = f"{HOST_FIREWALL_PREFIX}egress/"
-_ENTRY: Final = re.compile(rf"{_PREFIX}((?:ip|inet)(?: \w[\w.-]*){{2}})", re.ASCII)
-"""Admits no shell syntax, because admins run the remedy as root."""
+_CHAIN: Final = re.compile(r"(?:ip|inet)(?: \w[\w.-]*){2}", re.ASCII)
 _IPTABLES_CHAIN: Final = "ip filter FORWARD"
 """The overlay process adds its own exception to this chain when it starts."""
 _BLOCKING_VERDICTS: Final = {"drop", "reject"}
@@ -44,12 +40,12 @@ def list_blocking_chains(ruleset: list[dict[str, Any]], *, has_ipv6: bool = Fals
 
 
 def build_forwarding_report(ruleset: list[dict[str, Any]]) -> tuple[str, ...]:
-    entries = (_PREFIX + each for each in list_blocking_chains(ruleset) if each != _IPTABLES_CHAIN)
-    return tuple(filter(_ENTRY.fullmatch, entries))
+    return tuple(each for each in list_blocking_chains(ruleset) if each != _IPTABLES_CHAIN and is_valid_chain(each))
 
 
-def list_reported_chains(plugins: Iterable[str]) -> list[str]:
-    return [found[1] for found in map(_ENTRY.fullmatch, select_firewall_report(plugins)) if found]
+def is_valid_chain(chain: str) -> bool:
+    """Return whether a chain's path has no shell syntax. Admins run the remedy as root."""
+    return _CHAIN.fullmatch(chain) is not None
 
 
 def explain_blocked_forwarding(chain: str) -> tuple[str, str]:

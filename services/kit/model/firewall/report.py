@@ -1,19 +1,14 @@
 """A node's report of the ports that its host's firewall blocks, and the commands that open them.
 
-The report covers all ports, published or not, so it changes only when the rules do. It consists of engine plugins,
-which any release can store: ``HostFirewall/VERSION/PROTOCOL/closed|limited/RANGES/TOOL``. A node reports nothing about
+The report covers all ports, published or not, so it changes only when the rules do. A node reports nothing about
 ports that are open, or whose rules it can't read or interpret.
-
-``HostFirewall/VERSION/docker-nat`` means that Docker's published ports bypass those rules. Entries with ``forward``
-instead of ``closed`` then apply to them. Entries with ``redirect`` apply to the connections that ``plane=nft``
-redirects to a task's port.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import lru_cache
+from enum import StrEnum
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -28,22 +23,54 @@ from swarmbus.kit.model.firewall.rules import (
 )
 from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.value import Value
 
-HOST_FIREWALL_PREFIX: Final = "HostFirewall/"
-ENTRIES_MAX, RANGES_MAX = 32, 128
-"""The size of a report, and of each entry. Further ones are omitted, so their ports count as unknown."""
+RANGES_MAX: Final = 128
+"""The size of each ``BlockedRanges``. Further ranges are omitted, so their ports count as unknown."""
 _NAME: Final = r"\w[\w.-]*"
-_ENTRY: Final = re.compile(
-    rf"{HOST_FIREWALL_PREFIX}([46])/(tcp|udp)/(closed|limited|forward|redirect)/(\d{{1,5}}-\d{{1,5}}(?:,\d{{1,5}}-\d{{1,5}})*)/"
-    rf"(ufw (?:allow|prepend)|firewalld {_NAME} (?:allow|pre)|nft(?: {_NAME}){{3}}|ip6?tables(?:-legacy|-nft)?(?: {_NAME}){{2}})",
+_TOOL: Final = re.compile(
+    rf"ufw (?:allow|prepend)|firewalld {_NAME} (?:allow|pre)|nft(?: {_NAME}){{3}}"
+    rf"|ip6?tables(?:-legacy|-nft)?(?: {_NAME}){{2}}",
     re.ASCII,
 )
-"""Matches an entry. Admins run the commands that are built from it as root, so it admits no shell syntax."""
 _UFW_CHAIN: Final = re.compile(r"ufw6?-user-input")
 _FIREWALLD_CHAIN: Final = re.compile(rf"(?:filter_)?IN_(?!policy_|allow-host-ipv6_)({_NAME})_(allow|pre)")
 """Matches the chains of a zone, but not those of a policy."""
 _TASK_PORTS: Final = parse_port_range(f"{TASK_PORTS[0]}-{TASK_PORTS[-1]}")
 _ACCEPT: Final = Rule((), Verdict.ACCEPT)
+
+
+class BlockKind(StrEnum):
+    CLOSED = "closed"
+    LIMITED = "limited"
+    """Some sources or interfaces may be admitted."""
+    FORWARD = "forward"
+    """Applies to the ports that Docker publishes with DNAT."""
+    REDIRECT = "redirect"
+    """Applies to the connections that ``plane=nft`` redirects to a task's port."""
+
+
+class BlockedRanges(NamedTuple):
+    """The ports that one tool blocks in the same way."""
+
+    version: int
+    protocol: Protocol
+    kind: BlockKind
+    ranges: tuple[tuple[int, int], ...]
+    """The first and the last port of each range."""
+    tool: str
+
+    @property
+    def port_count(self) -> int:
+        return sum(last - first + 1 for first, last in self.ranges)
+
+
+class FirewallReport(Value, frozen=True, kw_only=True):
+    blocks: frozenset[BlockedRanges] = frozenset()
+    docker_nat: tuple[int, ...] = ()
+    """The IP versions in which Docker's published ports bypass the rules for the host's own ports."""
+    blocking_chains: tuple[str, ...] = ()
+    """The nftables chains that keep tasks on overlay networks from reaching external networks."""
 
 
 class FirewallBlock(NamedTuple):
@@ -62,40 +89,37 @@ class FirewallBlock(NamedTuple):
         return self.is_limited and not self.is_broad
 
 
-def build_firewall_report(chains: Iterable[BaseChain], device: str, docker_nat: Collection[int]) -> tuple[str, ...]:
-    """Return the engine plugins for a host's rules.
+def is_valid_tool(tool: str) -> bool:
+    """Return whether a tool is known and has no shell syntax. Admins run the commands that are built from it as root."""
+    return _TOOL.fullmatch(tool) is not None
 
-    ``device`` is the interface on which ordinary clients arrive. ``docker_nat`` has the IP versions with Docker's DNAT.
-    """
-    entries = {
-        f"{HOST_FIREWALL_PREFIX}{version}/{protocol}/{state}/{_format_ranges(ports)}/{tool}"
+
+def build_firewall_report(chains: Iterable[BaseChain], device: str, docker_nat: Collection[int]) -> FirewallReport:
+    """Return the ports that a host's rules block. ``device`` is the interface on which ordinary clients arrive."""
+    blocks = frozenset(
+        BlockedRanges(version, protocol, kind, _to_ranges(ports), tool)
         for base in chains
         for version in base.versions
         if version in docker_nat or not base.is_forward
-        for protocol in ("tcp", "udp")
-        for state, ports, tool in _list_blocks(base, Client(version, protocol, device, base.is_forward))
-        if ports
-    }
-    valid = sorted(filter(_ENTRY.fullmatch, entries))
-    return (*map(_format_docker_entry, sorted(docker_nat)), *valid)[:ENTRIES_MAX] if valid else ()
+        for protocol in (Protocol.TCP, Protocol.UDP)
+        for kind, ports, tool in _list_blocks(base, Client(version, protocol.value, device, base.is_forward))
+        if ports and is_valid_tool(tool)
+    )
+    return FirewallReport(blocks=blocks, docker_nat=tuple(sorted(docker_nat)) if blocks else ())
 
 
-def _format_docker_entry(version: int) -> str:
-    return f"{HOST_FIREWALL_PREFIX}{version}/docker-nat"
-
-
-def _list_blocks(base: BaseChain, client: Client) -> Iterator[tuple[str, int, str]]:
+def _list_blocks(base: BaseChain, client: Client) -> Iterator[tuple[BlockKind, int, str]]:
     if not (blocked := ALL_PORTS ^ find_admitted_ports(base, client)):
         return
     limited = find_admitted_ports(base, client._replace(device=None))
     if base.is_forward:
-        yield "forward", blocked & ~limited, base.tool
+        yield BlockKind.FORWARD, blocked & ~limited, base.tool
         return
     redirected = client._replace(device=None, is_redirected=True)
     if (base.hook, client.protocol) == ("input", "tcp") and not find_admitted_ports(base, redirected) & _TASK_PORTS:
-        yield "redirect", ALL_PORTS, base.tool
+        yield BlockKind.REDIRECT, ALL_PORTS, base.tool
     for tool, ports in _assign_tools(base, client, blocked):
-        yield from (("closed", ports & ~limited, tool), ("limited", ports & limited, tool))
+        yield from ((BlockKind.CLOSED, ports & ~limited, tool), (BlockKind.LIMITED, ports & limited, tool))
 
 
 def _assign_tools(base: BaseChain, client: Client, blocked: int) -> Iterator[tuple[str, int]]:
@@ -115,59 +139,44 @@ def _assign_tools(base: BaseChain, client: Client, blocked: int) -> Iterator[tup
     yield base.tool, blocked
 
 
-def _format_ranges(ports: int) -> str:
+def _to_ranges(ports: int) -> tuple[tuple[int, int], ...]:
     runs = islice(re.finditer("1+", f"{ports:b}"[::-1]), RANGES_MAX)
-    return ",".join(f"{each.start()}-{each.end() - 1}" for each in runs)
-
-
-def select_firewall_report(plugins: Iterable[str]) -> tuple[str, ...]:
-    return tuple(each for each in plugins if each.startswith(HOST_FIREWALL_PREFIX))[:ENTRIES_MAX]
-
-
-@lru_cache(maxsize=1024)
-def _parse_entry(entry: str) -> tuple[str, str, tuple[range, ...], str] | None:
-    if (found := _ENTRY.fullmatch(entry)) is None:
-        return None
-    pairs = (each.split("-") for each in found[4].split(",")[:RANGES_MAX])
-    return f"{found[1]}/{found[2]}", found[3], tuple(range(int(a), int(b) + 1) for a, b in pairs), found[5]
+    return tuple((each.start(), each.end() - 1) for each in runs)
 
 
 def find_firewall_block(
-    plugins: Iterable[str], port: int, protocol: Protocol, version: int = 4
+    report: FirewallReport, port: int, protocol: Protocol, version: int = 4
 ) -> FirewallBlock | None:
     """Return the block for a port on which the host listens, or None if the port is open or unknown."""
-    found = [each for each in _list_entries(plugins, port, protocol, version) if each[0] in {"closed", "limited"}]
+    blocks = _select_blocks(report, port, protocol, version)
+    found = [each for each in blocks if each.kind in {BlockKind.CLOSED, BlockKind.LIMITED}]
     if not found:
         return None
-    is_limited = all(state == "limited" for state, _, _ in found)
-    is_broad = is_limited and any(count > ALL_PORTS.bit_count() // 2 for _, _, count in found)
-    return FirewallBlock(is_limited, tuple(sorted({tool for _, tool, _ in found})), is_broad)
+    is_limited = all(each.kind is BlockKind.LIMITED for each in found)
+    is_broad = is_limited and any(each.port_count > ALL_PORTS.bit_count() // 2 for each in found)
+    return FirewallBlock(is_limited, tuple(sorted({each.tool for each in found})), is_broad)
 
 
-def find_container_block(plugins: Sequence[str], port: int, protocol: Protocol, version: int) -> FirewallBlock | None:
+def find_container_block(report: FirewallReport, port: int, protocol: Protocol, version: int) -> FirewallBlock | None:
     """Return the same for a port that Docker publishes. Without DNAT, Docker's proxy listens on the host."""
-    if _format_docker_entry(version) not in plugins:
-        return find_firewall_block(plugins, port, protocol, version)
-    return _find_dnat_block(_list_entries(plugins, port, protocol, version), "forward")
+    if version not in report.docker_nat:
+        return find_firewall_block(report, port, protocol, version)
+    return _find_dnat_block(_select_blocks(report, port, protocol, version), BlockKind.FORWARD)
 
 
-def find_redirect_block(plugins: Sequence[str], port: int, protocol: Protocol, version: int) -> FirewallBlock | None:
+def find_redirect_block(report: FirewallReport, port: int, protocol: Protocol, version: int) -> FirewallBlock | None:
     """Return the same for a port whose connections the kernel redirects to a local task."""
-    return _find_dnat_block(_list_entries(plugins, port, protocol, version), "redirect")
+    return _find_dnat_block(_select_blocks(report, port, protocol, version), BlockKind.REDIRECT)
 
 
-def _find_dnat_block(entries: Iterable[tuple[str, str, int]], kind: str) -> FirewallBlock | None:
-    tools = {f"{tool} {kind}" for state, tool, _ in entries if state == kind}
+def _find_dnat_block(blocks: Iterable[BlockedRanges], kind: BlockKind) -> FirewallBlock | None:
+    tools = {f"{each.tool} {kind}" for each in blocks if each.kind is kind}
     return FirewallBlock(is_limited=False, tools=tuple(sorted(tools))) if tools else None
 
 
-def _list_entries(
-    plugins: Iterable[str], port: int, protocol: Protocol, version: int
-) -> Iterator[tuple[str, str, int]]:
-    """Yield the state, the tool, and the number of ports of each entry that includes a port."""
-    for key, state, ranges, tool in filter(None, map(_parse_entry, select_firewall_report(plugins))):
-        if key == f"{version}/{protocol.name.lower()}" and any(port in each for each in ranges):
-            yield state, tool, sum(map(len, ranges))
+def _select_blocks(report: FirewallReport, port: int, protocol: Protocol, version: int) -> Iterator[BlockedRanges]:
+    blocks = (each for each in report.blocks if (each.version, each.protocol) == (version, protocol))
+    return (each for each in blocks if any(first <= port <= last for first, last in each.ranges))
 
 
 def format_open_command(tools: Sequence[str], protocol: Protocol, first: int, last: int = 0) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY, OVERLAY_PLUGIN
+from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
 from swarmbus.kit.model.objects import Network, Node
 from swarmbus.kit.model.specs import NetworkSpec
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 OVERLAY_OPTIONS = frozenset(
     {"encrypted", "com.docker.network.driver.mtu", "com.docker.network.driver.overlay.vxlanid_list"}
@@ -77,4 +79,4 @@ def _find_nodes_with_engine(nodes: Collection[Node]) -> Collection[Node]:
 
 
 def _supports_overlay(node: Node) -> bool:
-    return OVERLAY_PLUGIN in node.description.engine.plugins
+    return has_capability(node, NodeCapability.OVERLAY)

@@ -24,11 +24,6 @@ INGRESS = "ingress"
 """The name of the predefined network for published ports."""
 BRIDGE = "bridge"
 OVERLAY = "overlay"
-OVERLAY_PLUGIN = "Overlay/swarmbus"
-"""A node lists this plugin in its description if it supports overlay networks.
-
-Docker engines report their own ``Network/overlay`` plugin, which this cluster can't use.
-"""
 ROUTER = "swarmbus"
 """The key under which an overlay network reserves the address of each node's DNS server."""
 PREDEFINED_LABEL = "com.docker.swarm.predefined"

@@ -20,13 +20,9 @@ from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
-FIREWALL_PLUGIN = "Firewall/task-ports"
-"""The engine plugin that a node reports if it blocks direct connections to the ports of its tasks."""
-TASK_OPTIONS_PLUGIN = "Gateway/task-options"
-"""The engine plugin that a node reports if its gateway supports ``Route.task_options``."""
-TASK_SOCKET_PLUGIN = "Gateway/task-socket"
-"""The engine plugin that a node reports if its gateway supports ``IngressConfig.task_socket``."""
 PAYLOAD_BYTES_MAX = 64 << 10
 """The maximum size of an error page or an htpasswd file. The route table has a copy for each port."""
 BCRYPT_COST_MAX = 14
@@ -160,7 +156,7 @@ def format_task_socket_name(port: int) -> str:
 
 def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[str]:
     """Yield a warning for each service with a restricted port whose tasks may accept direct connections."""
-    exposed = [each for each in nodes if FIREWALL_PLUGIN not in each.description.engine.plugins]
+    exposed = [each for each in nodes if not has_capability(each, NodeCapability.TASK_FIREWALL)]
     for spec in specs:
         ports = (effective_port(port, spec.annotations.labels).ingress for port in spec.endpoint.ports)
         if not any({*x.addresses} - {*ANY_ADDRESSES} or x.task_socket or list_access_controls(x) for x in ports):

@@ -6,8 +6,7 @@ notation (``10.1.0.0/24``), and the functions raise ValueError for any other tex
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, collapse_addresses, ip_address, ip_network
 
 from msgspec.structs import replace
@@ -18,8 +17,6 @@ from swarmbus.kit.model.value import Value
 Subnet = IPv4Network | IPv6Network
 Address = IPv4Address | IPv6Address
 
-SUBNET_PLUGIN_PREFIX = "Subnet/"
-"""Starts the engine plugins with which a node reports the subnets in use on its host. Any release can store those."""
 REPORTED_SUBNETS_MAX = 32
 """The number of ranges that a node reports for its engine, and again for its routes. Higher ranges are omitted."""
 
@@ -104,15 +101,7 @@ def contains_address(subnet: Subnet, address: Address) -> bool:
     return subnet.version == address.version and address in subnet
 
 
-def to_subnet_plugins(subnets: Iterable[str]) -> tuple[str, ...]:
-    """Return the engine plugins that report the IPv4 ranges among these subnets."""
-    merged = [*collapse_addresses(IPv4Network(each, strict=False) for each in subnets if ":" not in each)]
-    return tuple(f"{SUBNET_PLUGIN_PREFIX}{each}" for each in merged[:REPORTED_SUBNETS_MAX])
-
-
-def parse_subnet_plugins(plugins: Iterable[str]) -> Iterator[IPv4Network]:
-    """Yield the subnets that a node's engine plugins report. Malformed ones are skipped."""
-    for each in plugins:
-        if each.startswith(SUBNET_PLUGIN_PREFIX):
-            with suppress(ValueError):
-                yield IPv4Network(each.removeprefix(SUBNET_PLUGIN_PREFIX))
+def build_subnet_report(subnets: Iterable[str]) -> tuple[IPv4Network, ...]:
+    """Return the merged IPv4 ranges among these subnets."""
+    merged = collapse_addresses(IPv4Network(each, strict=False) for each in subnets if ":" not in each)
+    return tuple(merged)[:REPORTED_SUBNETS_MAX]

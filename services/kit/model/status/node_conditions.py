@@ -11,11 +11,10 @@ from enum import Enum
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.typed_data.node_reports import HAS_FULL_DISK
 
 ENGINE_DRIVER = "docker"
 """The name of the driver that needs an engine, and of the engine that this driver reports."""
-DISK_FULL_PLUGIN = "Condition/disk-full"
-"""The entry that an agent adds to its engine's plugins while one of its disks is full."""
 FULL_FRACTION, FULL_BYTES = 0.02, 2 << 30
 """A disk is full when its free space is below both thresholds."""
 RECOVERY_FACTOR = 1.5
@@ -36,7 +35,7 @@ def get_node_conditions(node: Node) -> frozenset[NodeCondition]:
     # An agent continues to describe the engine that it last used, but lists only the drivers that work.
     if description.engine.name == ENGINE_DRIVER and ENGINE_DRIVER not in description.drivers:
         found.add(NodeCondition.ENGINE_DOWN)
-    if DISK_FULL_PLUGIN in description.engine.plugins:
+    if HAS_FULL_DISK.read(node):
         found.add(NodeCondition.DISK_FULL)
     return frozenset(found)
 

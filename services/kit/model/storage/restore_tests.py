@@ -15,8 +15,6 @@ from swarmbus.kit.model.value import Value
 
 ORIGINAL_LABEL: Final = "swarmbus.restore-test.original"
 """The service label that holds an ``OriginalTask`` as JSON. Only admins can set it."""
-RESTORE_TEST_PLUGIN: Final = "RestoreTest/original"
-"""The engine plugin that a node reports if it reads ``ORIGINAL_LABEL``. Earlier releases ignore the label."""
 
 
 class OriginalTask(Value, frozen=True, kw_only=True):

@@ -22,8 +22,6 @@ from swarmbus.kit.model.validation.template_limits import spec_template_limits
 DRIVER: Final = "process"
 SECRET_VARIABLES_LABEL: Final = "swarmbus.secret-variables"
 """The container label that allows secrets and configs in a container's variables, if its value is ``true``."""
-SECRET_VARIABLES_PLUGIN: Final = "Isolation/secret-variables"
-"""The engine plugin that a node reports if it reads ``SECRET_VARIABLES_LABEL``."""
 _DIRECTORIES: Final = {"secret": "/run/secrets/", "config": "/"}
 """The directories in which containers find secrets and configs."""
 _LISTED_MAX: Final = 500

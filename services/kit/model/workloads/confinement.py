@@ -17,8 +17,6 @@ from swarmbus.kit.model.storage.local_volumes import list_source_names
 from swarmbus.kit.model.syntax.image_names import find_image_stack
 
 CONFINED: Final = "confined"
-CONFINEMENT_PLUGIN: Final = "Isolation/confined"
-"""The engine plugin that a node reports if it can confine native processes."""
 CONFINEMENT_REQUIREMENTS: Final = (
     "a node can confine native processes if it runs this version as root, on x86_64 or aarch64, has bubblewrap and "
     "setpriv, and supports overlay networks"

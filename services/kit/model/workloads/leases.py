@@ -39,8 +39,6 @@ ROUTE_TO_LABEL: Final = "swarmbus.route-to"
 The exceptions are the names of slots, and ports with ``IngressConfig.slot``.
 """
 LEASE_HOLDER: Final = "lease-holder"
-LEASE_PLUGIN: Final = "Task/leases"
-"""The engine plugin that a node reports if it supports leases and their routes."""
 TASK_SOCKET_VARIABLE: Final = "SWARMBUS_TASK_SOCKET"
 RECORD_BYTES_MAX: Final = 64 << 10
 NOTE_BYTES_MAX: Final = 4 << 10

@@ -25,8 +25,6 @@ from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builti
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
 
-RUNTIME_PLUGIN: Final = "Image/runtimes"
-"""The engine plugin that a node reports if it can install runtimes."""
 RUNTIME_NAMESPACE: Final = "swarmbus-runtimes"
 """The directory of a runtime image's repository, after the stack's name if there is one."""
 RUNTIMES_MAX: Final = 8

@@ -13,8 +13,6 @@ from swarmbus.kit.model.networking.port_policies import has_policy_fields
 from swarmbus.kit.model.specs import ServiceSpec
 
 PORT_POLICIES: Final = "port-policies"
-PRIVILEGED_PLUGIN: Final = "Isolation/privileged"
-"""The engine plugin that a node reports if it reads ``ContainerSpec.privileged``. Earlier releases ignore the field."""
 
 
 def _has_scaling_port_options(spec: ServiceSpec) -> bool:

@@ -12,6 +12,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from swarmbus.kit.model.firewall.forwarding import build_forwarding_report
 from swarmbus.kit.model.firewall.iptables import has_docker_nat, parse_iptables
 from swarmbus.kit.model.firewall.nftables import (
@@ -20,8 +22,9 @@ from swarmbus.kit.model.firewall.nftables import (
     list_needed_sets,
     parse_nftables,
 )
-from swarmbus.kit.model.firewall.report import ENTRIES_MAX, build_firewall_report
+from swarmbus.kit.model.firewall.report import FirewallReport, build_firewall_report
 from swarmbus.kit.model.firewall.rules import BaseChain
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host.address_monitor import read_uplink_device
 from swarmbus.kit.runtime.host.process_capabilities import find_missing_capabilities
@@ -56,19 +59,24 @@ def _has_legacy_tables(family: str) -> bool:
 
 
 async def read_firewall_report() -> tuple[str, ...]:
-    """Return the engine plugins that report what is blocked, or none without root. Raises SystemCommandFailed."""
+    """Return the encoded report. The provisioning scripts of every release call this function over ssh."""
+    return HOST_FIREWALL.encode(await read_host_firewall())
+
+
+async def read_host_firewall() -> FirewallReport:
+    """Return the host's firewall report, which is empty without root. Raises SystemCommandFailed."""
     if not can_read_firewall():
-        return ()
+        return FirewallReport()
     rules = _HostRules()
     try:
         await rules.read()
     except (LookupError, TypeError, ValueError) as error:
         raise SystemCommandFailed(f"cannot interpret the firewall rules: {error!r}") from error
     if not rules.chains:
-        return rules.forwarding[:ENTRIES_MAX]
+        return FirewallReport(blocking_chains=rules.forwarding)
     device = read_uplink_device()
     ports = await asyncio.to_thread(build_firewall_report, rules.chains.values(), device, rules.docker_nat)
-    return (*ports, *rules.forwarding)[:ENTRIES_MAX]
+    return replace(ports, blocking_chains=rules.forwarding)
 
 
 async def _list_nftables(*arguments: str) -> list[dict[str, Any]]:

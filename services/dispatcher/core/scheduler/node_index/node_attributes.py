@@ -13,6 +13,8 @@ from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import EngineDescription, Node
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, get_node_conditions
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, iter_engine_plugins
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS
 
 PLATFORM = "platform"
@@ -85,18 +87,24 @@ def _iter_node_capabilities(node: Node) -> Iterator[str]:
     engine = node.description.engine
     if engine.name == ENGINE_DRIVER:  # An engine that is down is still installed, and has its own filter.
         yield driver_capability_name(ENGINE_DRIVER)
-    kinds = {plugin.partition("/")[0] for plugin in engine.plugins}
+    yield from map(node_capability_name, CAPABILITIES.read(node))
+    plugins = list(iter_engine_plugins(engine))
+    kinds = {plugin.partition("/")[0] for plugin in plugins}
     if engine == _NO_ENGINE:
         yield from (wildcard_plugin_capability(kind) for kind in ("Volume", "Network", "Log"))
     else:
         yield from (wildcard_plugin_capability(kind) for kind in ("Network", "Log") if kind not in kinds)
-    for plugin in engine.plugins:
+    for plugin in plugins:
         kind, _, name = plugin.partition("/")
         yield plugin_capability_name(kind, name)
 
 
 def driver_capability_name(driver: str) -> str:
     return f"/driver/{driver}"
+
+
+def node_capability_name(capability: NodeCapability) -> str:
+    return f"/plugin/{capability}"
 
 
 def plugin_capability_name(kind: str, name: str) -> str:

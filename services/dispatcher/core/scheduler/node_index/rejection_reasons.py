@@ -14,14 +14,9 @@ from swarmbus.dispatcher.core.scheduler.node_index import filters
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_PLUGIN
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
-from swarmbus.kit.model.workloads.leases import LEASE_PLUGIN
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_PLUGIN
-from swarmbus.kit.model.workloads.spec_features import PRIVILEGED_PLUGIN
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 NO_SUITABLE_NODE = format_reason(Reason(code=ReasonCode.NO_SUITABLE_NODE))
 
@@ -47,17 +42,17 @@ def describe_capability(capability: str) -> str:
     _, family, name = capability.split("/", 2)
     if family == "driver":
         return "Docker engine" if name == "docker" else f"{name} driver"
-    if name == OVERLAY_PLUGIN:
+    if name == NodeCapability.OVERLAY:
         return "overlay networks"
-    if name == CONFINEMENT_PLUGIN:
+    if name == NodeCapability.CONFINEMENT:
         return "support for confined processes"
-    if name == RUNTIME_PLUGIN:
+    if name == NodeCapability.RUNTIMES:
         return "support for runtime images"
-    if name == LEASE_PLUGIN:
+    if name == NodeCapability.LEASES:
         return "support for leases"
-    if name == PRIVILEGED_PLUGIN:
+    if name == NodeCapability.PRIVILEGED:
         return "support for privileged containers"
-    if name == SECRET_VARIABLES_PLUGIN:
+    if name == NodeCapability.SECRET_VARIABLES:
         return "support for secrets in a container's variables"
     kind, _, plugin = name.partition("/")
     return f"{kind.lower()} plugin {plugin}"

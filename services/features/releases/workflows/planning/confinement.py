@@ -10,14 +10,14 @@ from collections.abc import Collection, Iterator, Mapping
 from msgspec.structs import replace
 
 from swarmbus.kit import errors
-from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import (
     CONFINED,
-    CONFINEMENT_PLUGIN,
     CONFINEMENT_REQUIREMENTS,
     find_confinement_problems,
     is_confined,
@@ -95,9 +95,9 @@ def check_nodes_can_confine(file: StackFile, nodes: Collection[Node]) -> None:
 
 
 def _describe_missing_support(node: Node) -> str:
-    plugins = node.description.engine.plugins
-    if CONFINEMENT_PLUGIN in plugins:
+    capabilities = CAPABILITIES.read(node)
+    if NodeCapability.CONFINEMENT in capabilities:
         return ""
-    if OVERLAY_PLUGIN not in plugins:
+    if NodeCapability.OVERLAY not in capabilities:
         return "does not run as root or does not support overlay networks"
     return "has no working sandbox or runs an older version"

@@ -1,0 +1,29 @@
+"""The keys of the core's node reports. Create a new one with ``declare_report``, and add its value in the agent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from swarmbus.kit.model.objects import EngineDescription, Node
+from swarmbus.kit.model.typed_data import legacy_forms
+from swarmbus.kit.model.typed_data.keys import REPORT_PREFIX, ReportKey
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+
+CAPABILITIES: Final = ReportKey(legacy_forms.CAPABILITIES)
+HAS_FULL_DISK: Final = ReportKey(legacy_forms.HAS_FULL_DISK)
+HOST_FIREWALL: Final = ReportKey(legacy_forms.HOST_FIREWALL)
+HOST_SUBNETS: Final = ReportKey(legacy_forms.HOST_SUBNETS)
+"""The subnets in use on the host. The agent adds those of its routes to those of its engine's networks."""
+HOST_VOLUMES: Final = ReportKey(legacy_forms.HOST_VOLUMES)
+
+_PREFIXES: Final = (REPORT_PREFIX, *legacy_forms.REPORT_PREFIXES)
+
+
+def has_capability(node: Node, capability: NodeCapability) -> bool:
+    return capability in CAPABILITIES.read(node)
+
+
+def iter_engine_plugins(engine: EngineDescription) -> Iterator[str]:
+    """Yield the engine's own plugins, without the node's reports."""
+    return (each for each in engine.plugins if not each.startswith(_PREFIXES))
