@@ -1,7 +1,7 @@
 """The state machine of a release: it applies the steps in order, verifies the result, and rolls back what doesn't work.
 
 ``step`` takes an event, and returns actions. The last action is a request, whose result is the next event. A step
-without a request ends the run. ``service.py`` has the state of each service.
+without a request ends the run. ``phases.py`` has the states of the run, and ``service_states.py`` those of a service.
 
 Invariants:
 
@@ -16,12 +16,11 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from enum import Enum, auto
 from typing import Any, Final, assert_never
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout import events, ownership, rollback
+from swarmbus.features.releases.core.rollout import events, ownership, phases, rollback
 from swarmbus.features.releases.core.rollout.baseline import (
     plan_baseline_probes,
     with_baseline,
@@ -30,9 +29,15 @@ from swarmbus.features.releases.core.rollout.earlier_runs import EarlierRuns
 from swarmbus.features.releases.core.rollout.events import Action, Event, Note, Observe, Request, Snapshot
 from swarmbus.features.releases.core.rollout.failures import encode_error
 from swarmbus.features.releases.core.rollout.pacing import Pacing
+from swarmbus.features.releases.core.rollout.phases import Phase
 from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.core.rollout.responses import HttpResult
-from swarmbus.features.releases.core.rollout.service import ServiceRelease, ServiceState
+from swarmbus.features.releases.core.rollout.service import ServiceRelease
+from swarmbus.features.releases.core.rollout.service_states import (
+    Restored,
+    Starting,
+    Tolerated,
+    Verifying,
+)
 from swarmbus.features.releases.core.rollout.stack import StackProgress
 from swarmbus.features.releases.records import (
     PlanAction,
@@ -51,21 +56,6 @@ from swarmbus.kit.model.specs import ServiceSpec
 PROMOTION_POLL_S: Final = 2.0
 
 
-class Phase(Enum):
-    AWAITING_PROMOTION = auto()
-    MEASURING = auto()
-    """The version that runs before the release is checked."""
-    AWAITING_EARLIER_RUNS = auto()
-    APPLYING = auto()
-    VERIFYING = auto()
-    CLEANING_UP = auto()
-    """The new version works, so the services and other objects that it doesn't have are removed."""
-    DECIDING = auto()
-    """The release has failed, and the services to roll back are selected."""
-    RESTORING = auto()
-    ENDED = auto()
-
-
 class ReleaseMachine:
     """One run of a release, until it finishes or awaits a promotion. Without ``verifies``, it only applies the steps."""
 
@@ -82,30 +72,20 @@ class ReleaseMachine:
         self._status = self._saved = status
         self._precedent = precedent
         self._verifies = verifies
+        self._has_settings = has_settings
         self._out: list[Action] = []
         self.stack = StackProgress(plan, precedent, self._out)
-        self.phase = {
-            ReleaseState.AWAITING_PROMOTION: Phase.AWAITING_PROMOTION,
-            ReleaseState.DEPLOYING: Phase.MEASURING,
-            ReleaseState.ROLLING_BACK: Phase.RESTORING,
-        }.get(status.state, Phase.ENDED)
+        first: dict[ReleaseState, Phase] = {
+            ReleaseState.AWAITING_PROMOTION: phases.AwaitingPromotion(),
+            ReleaseState.DEPLOYING: phases.Measuring(EarlierRuns(plan)),
+            ReleaseState.ROLLING_BACK: phases.Undoing(),
+        }
+        self._phase = first.get(status.state, phases.Ended())
         self._request: Request | None = None
         self._snapshot = Snapshot(at=0.0, services={})
-        self._is_fresh = False
-        """Whether the last event was the snapshot."""
         self._pacing = Pacing()
-        self._baseline: tuple[Snapshot, int] | None = None
-        """The first snapshot, and the number of its probes."""
-        self._baseline_results: list[tuple[events.Probe, HttpResult | None]] = []
-        self._earlier_runs = EarlierRuns(plan)
         self._stopped: list[ReleaseError] = [each for each in status.errors if not each.service]
         """The errors of requests that the cluster rejected."""
-        self._removals = list(plan.removals)
-        self._facts: events.Inspected | None = None
-        self._is_undone = False
-        self._has_settings = has_settings
-        self._has_checked_settings = False
-        self._has_tried_backups = bool(self._stopped)
 
     def set_superseded(self, names: Iterable[str]) -> None:
         """Record the services for which a newer release has another result."""
@@ -113,10 +93,9 @@ class ReleaseMachine:
 
     def step(self, now: float, event: Event | None) -> tuple[list[Action], Request | None]:
         """Return the actions that follow an event, and the next request. The first step has no event."""
-        self._is_fresh = isinstance(event, Snapshot)
         if event is not None:
             self._absorb(now, event)
-        request = self._request = self._decide(now)
+        request = self._request = self._decide(now, event if isinstance(event, Snapshot) else None)
         if isinstance(request, Observe):
             self._pacing.expect(now + request.pause_s)
         actions = list(self._out)
@@ -146,9 +125,9 @@ class ReleaseMachine:
             case events.Checked(reports=reports):
                 self._status = replace(self._status, settings=reports)
             case events.Inspected():
-                self._facts, self._is_fresh = event, True
+                self._phase = self._decide_rollback(event)
             case events.Undone(restored=restored, rejections=rejections):
-                self._is_undone = True
+                self._phase = phases.Restoring()
                 self._save(warnings=rejections)
                 self.stack.restore(restored, self._status, self._snapshot.at)
             case events.Rejected(error=error):
@@ -160,7 +139,7 @@ class ReleaseMachine:
         self.stack.start(step, service, self._status, self._snapshot.at)
         if service is not None and not self._plan.is_app:
             self._out.append(events.ReportApplied(service))
-        if self.phase is Phase.APPLYING:
+        if isinstance(self._phase, phases.Applying):
             self._status = replace(self._status, applied=self._status.applied + 1)
 
     def _on_rejected(self, error: SwarmError) -> None:
@@ -176,45 +155,52 @@ class ReleaseMachine:
         elif isinstance(request, events.ApplyBackups):  # The services are still verified.
             self._stopped.append(encode_error(error))
             self._status = replace(self._status, errors=tuple(self._stopped))
-        elif self.phase is Phase.DECIDING:  # The user may have lost access.
-            self._end(ReleaseState.FAILED, errors=self._list_errors())
-        elif self.phase is Phase.RESTORING:
-            self._end(ReleaseState.FAILED, errors=(*self._status.errors, encode_error(error)))
+        elif isinstance(self._phase, phases.Deciding):  # The user may have lost access.
+            self._phase = self._end(ReleaseState.FAILED, errors=self._list_errors())
+        elif isinstance(self._phase, phases.Undoing | phases.Restoring):
+            self._phase = self._end(ReleaseState.FAILED, errors=(*self._status.errors, encode_error(error)))
         else:
             self._stopped.append(encode_error(error))
-            self.phase = Phase.DECIDING
+            self._phase = phases.Deciding()
 
     # -- decisions
 
-    def _decide(self, now: float) -> Request | None:
-        """Run the phases until one has a request. A phase without a request has moved on to another."""
-        while self.phase is not Phase.ENDED:
-            if request := self.stack.find_request() or self._run_phase(now):
-                return request
+    def _decide(self, now: float, fresh: Snapshot | None) -> Request | None:
+        """Run the phases until one has a request. ``fresh`` is the last event, if that is a snapshot."""
+        while not isinstance(phase := self._phase, phases.Ended):
+            result = self.stack.find_request() or self._run_phase(phase, now, fresh)
+            if isinstance(result, Request):
+                return result
+            if isinstance(phase, phases.Applying | phases.Verifying):
+                fresh = None  # These phases judge services, and the next decision needs a snapshot of its own.
+            self._phase = result
         return None
 
-    def _run_phase(self, now: float) -> Request | None:
-        match self.phase:
-            case Phase.AWAITING_PROMOTION:
-                return self._await_promotion()
-            case Phase.MEASURING:
-                return self._measure(now)
-            case Phase.AWAITING_EARLIER_RUNS:
-                return self._await_earlier_runs(now)
-            case Phase.APPLYING:
-                return self._apply(now)
-            case Phase.VERIFYING:
-                return self._verify(now)
-            case Phase.CLEANING_UP:
-                return self._clean_up()
-            case Phase.DECIDING:
-                return self._decide_rollback()
-            case Phase.RESTORING:
-                return self._restore(now)
-            case Phase.ENDED:
-                return None
+    def _run_phase(self, phase: phases.Active, now: float, fresh: Snapshot | None) -> Request | Phase:
+        """Return the request that a phase waits for, or the next phase."""
+        match phase:
+            case phases.AwaitingPromotion():
+                return self._await_promotion(fresh)
+            case phases.Measuring():
+                return self._measure(phase, fresh)
+            case phases.Probing():
+                return self._record_baseline(phase, now)
+            case phases.AwaitingEarlierRuns():
+                return self._await_earlier_runs(phase, now)
+            case phases.Applying():
+                return self._apply(now, fresh)
+            case phases.Verifying():
+                return self._verify(phase, now, fresh)
+            case phases.CleaningUp():
+                return self._clean_up(phase)
+            case phases.Deciding():
+                return self._inspect(fresh)
+            case phases.Undoing():
+                return self._undo()
+            case phases.Restoring():
+                return self._restore(now, fresh)
             case _:
-                assert_never(self.phase)
+                assert_never(phase)
 
     def _save(self, **changes: Any) -> None:
         self._status = replace(self._status, **changes)
@@ -222,10 +208,10 @@ class ReleaseMachine:
             self._saved = self._status
             self._out.append(events.Save(self._status))
 
-    def _end(self, state: ReleaseState, **changes: Any) -> None:
-        self.phase = Phase.ENDED
+    def _end(self, state: ReleaseState, **changes: Any) -> phases.Ended:
         self._out.append(events.SetInterruptText(""))
         self._save(state=state, **changes)
+        return phases.Ended()
 
     def _note(self, text: str) -> None:
         self._out.append(Note(text))
@@ -233,78 +219,78 @@ class ReleaseMachine:
     def _observe(self, now: float, services: Sequence[ServiceRelease]) -> Observe:
         """Return the request for the next snapshot of these services."""
         names = frozenset(each.name for each in services if each.is_open)
-        diagnosed = frozenset(each.name for each in services if each.is_open and each.wants_diagnosis)
+        diagnosed = frozenset(
+            each.name
+            for each in services
+            if isinstance(each.state, Starting | Verifying) and each.state.wants_diagnosis
+        )
         has_nodes = any(each.is_open and not each.is_converging for each in services)
         last = self._snapshot
         is_new = not (names <= last.tasks.keys() and diagnosed <= last.diagnoses.keys()) or (
             has_nodes and last.nodes is None
         )
-        due_s = min((each.watch_left_s for each in services if each.is_open and each.watch_left_s), default=None)
+        left_s = (each.state.watch_left_s for each in services if isinstance(each.state, Verifying))
+        due_s = min(filter(None, left_s), default=None)
         return Observe(self._pacing.get_pause(now, 0.0 if is_new else due_s), names, diagnosed, has_nodes)
 
-    def _await_promotion(self) -> Request | None:
+    def _await_promotion(self, fresh: Snapshot | None) -> Request | Phase:
         """Wait until one of the canary releases has left its manual step. Only a user ends this wait."""
-        if not self._is_fresh:
+        if fresh is None:
             return Observe(0.0, frozenset())
         steps = (step for step in self._plan.steps if step.name in self._status.awaiting_promotion)
         if all(
             step.name not in self.stack.superseded
-            and ownership.still_awaits_promotion(self._plan, step, self._snapshot.services.get(step.name))
+            and ownership.still_awaits_promotion(self._plan, step, fresh.services.get(step.name))
             for step in steps
         ):
             return Observe(PROMOTION_POLL_S, frozenset())
         # By now, a newer deployment may have declared an object that this plan would prune.
         self._save(state=ReleaseState.DEPLOYING, awaiting_promotion=(), watched_at=0.0, pruned=())
-        self.phase = Phase.MEASURING
-        return None
+        return phases.Measuring(EarlierRuns(self._plan))
 
-    def _measure(self, now: float) -> Request | None:
+    def _measure(self, phase: phases.Measuring, fresh: Snapshot | None) -> Request | Phase:
         plan, is_measured = self._plan, self._status.already_failing is not None or not self._verifies
-        if not self._is_fresh:
+        if fresh is None:
             names = frozenset(step.name for step in plan.all_steps)
             has_ports = any(step.old is not None and step.old.endpoint.ports for step in plan.steps)
             return Observe(
-                0.0, self._earlier_runs.names if is_measured else names, with_nodes=has_ports and not is_measured
+                0.0, phase.earlier_runs.names if is_measured else names, with_nodes=has_ports and not is_measured
             )
-        if self._baseline is None:
-            probes = [] if is_measured else list(plan_baseline_probes(plan, self._snapshot))
-            self._out += probes
-            self._baseline = self._snapshot, len(probes)
-        self._baseline_results += self._snapshot.results
-        first, count = self._baseline
-        if len(self._baseline_results) < count:
-            return Observe(PROMOTION_POLL_S, self._earlier_runs.names)
+        probes = [] if is_measured else list(plan_baseline_probes(plan, fresh))
+        self._out += probes
+        return phases.Probing(phase.earlier_runs, fresh, len(probes))
+
+    def _record_baseline(self, phase: phases.Probing, now: float) -> Request | Phase:
+        phase.results += self._snapshot.results
+        if len(phase.results) < phase.probe_count:
+            return Observe(PROMOTION_POLL_S, phase.earlier_runs.names)
         if self._status.already_failing is None:
-            self._status = with_baseline(self._status, plan, self._precedent, first, self._baseline_results)
-            if first.services:  # Another leader would measure the new version.
+            self._status = with_baseline(self._status, self._plan, self._precedent, phase.first, phase.results)
+            if phase.first.services:  # Another leader would measure the new version.
                 self._save()
         self.stack.load_applied(self._status, self._snapshot)
         if not self._status.applied:
-            self._out += self._earlier_runs.start(now, self._snapshot)
-        self.phase = Phase.AWAITING_EARLIER_RUNS
-        return None
+            self._out += phase.earlier_runs.start(now, self._snapshot)
+        return phases.AwaitingEarlierRuns(phase.earlier_runs)
 
-    def _await_earlier_runs(self, now: float) -> Request | None:
+    def _await_earlier_runs(self, phase: phases.AwaitingEarlierRuns, now: float) -> Request | Phase:
         try:
-            if self._earlier_runs.is_waiting(now, self._snapshot, self._out):
-                return Observe(self._pacing.get_pause(now), self._earlier_runs.names)
+            if phase.earlier_runs.is_waiting(now, self._snapshot, self._out):
+                return Observe(self._pacing.get_pause(now), phase.earlier_runs.names)
         except DeadlineExceeded as error:
-            self._end(ReleaseState.FAILED, errors=(encode_error(error),))
-        else:
-            self.phase = Phase.APPLYING
-        return None
+            return self._end(ReleaseState.FAILED, errors=(encode_error(error),))
+        return phases.Applying()
 
-    def _apply(self, now: float) -> Request | None:
+    def _apply(self, now: float, fresh: Snapshot | None) -> Request | Phase:
         stack, steps = self.stack, self._plan.steps[self._status.applied :]
         if not steps or stack.conflict or stack.failures:
             return self._finish_applying(steps)
         step = steps[0]
         if needed := stack.list_awaited(step):
             self._save()
-            if self._is_fresh and stack.is_observed(needed, self._snapshot):
-                self._is_fresh = False
-                stack.judge_prerequisites(now, self._snapshot, step, _list_changing(steps))
-                return None
+            if fresh is not None and stack.is_observed(needed, fresh):
+                stack.judge_prerequisites(now, fresh, step, _list_changing(steps))
+                return phases.Applying()
             return self._observe(now, needed)
         if step.spec is None and self._status.applied and not isinstance(self._request, Observe):
             return Observe(0.0, frozenset())
@@ -312,7 +298,7 @@ class ReleaseMachine:
         existing = self._snapshot.services if is_removal else {}
         if conflict := ownership.find_step_conflict(steps if is_removal else steps[:1], existing, stack.superseded):
             stack.record_conflict(conflict)
-            return None
+            return phases.Applying()
         self._out.append(events.SetInterruptText(_format_interrupted_message(steps)))
         self._report_step(step)
         is_restored = self._plan.is_rollback and step.spec != step.old
@@ -324,9 +310,8 @@ class ReleaseMachine:
         elif self._plan.previous_variables is not None and step.verb is PlanAction.UPDATE:
             self._note(f"updating {step.name}")
 
-    def _finish_applying(self, left: Sequence[ReleaseStep]) -> Request | None:
-        if not left and self._plan.backups and not (self._status.has_backups or self._has_tried_backups):
-            self._has_tried_backups = True
+    def _finish_applying(self, left: Sequence[ReleaseStep]) -> Request | Phase:
+        if not left and self._plan.backups and not (self._status.has_backups or self._stopped):
             return events.ApplyBackups()
         if left and self.stack.failures:
             self._out += self.stack.describe_stop(_list_changing(left))
@@ -334,64 +319,60 @@ class ReleaseMachine:
         if not left and self._verifies:
             self._out.append(events.ReportVerifying())
         self.stack.start_verification()
-        self.phase, self._is_fresh = Phase.VERIFYING, False
-        return None
+        return phases.Verifying()
 
-    def _verify(self, now: float) -> Request | None:
+    def _verify(self, phase: phases.Verifying, now: float, fresh: Snapshot | None) -> Request | Phase:
         stack = self.stack
         services = list(stack.services.values()) if self._verifies else []
-        if not self._is_fresh:
+        if fresh is None:
             return self._observe(now, services)
-        stack.check_ownership(self._snapshot)
+        stack.check_ownership(fresh)
         if self._verifies:
-            stack.judge_all(now, self._snapshot)
+            stack.judge_all(now, fresh)
             if stack.is_settled and not self._status.watched_at:
                 self._out.append(events.SetInterruptText("interrupted: the services were deployed, but not verified"))
-                self._save(watched_at=self._snapshot.at)
+                self._save(watched_at=fresh.at)
             if request := stack.find_request():
                 return request
             if stack.is_undecided(self._status):
                 return self._observe(now, services)
-            if not self._has_checked_settings and (targets := stack.list_settings_targets(self._has_settings)):
-                self._has_checked_settings = True  # Another snapshot follows, so a change in the meantime is noticed.
+            if not phase.has_checked_settings and (targets := stack.list_settings_targets(self._has_settings)):
+                phase.has_checked_settings = True  # Another snapshot follows, so a change in the meantime is noticed.
                 return events.CheckSettings(targets)
         stack.end_verification()
-        self.phase = Phase.CLEANING_UP
-        return None
+        return phases.CleaningUp(list(self._plan.removals))
 
-    def _clean_up(self) -> Request | None:
+    def _clean_up(self, phase: phases.CleaningUp) -> Request | Phase:
         stack, status = self.stack, self._status
         for name in (step.name for step in self._plan.all_steps if step.name in stack.superseded):
             stack.record_conflict(concurrent_change_error(name))
         has_failed, awaiting = bool(stack.failures or stack.conflict or self._stopped), stack.list_awaiting_promotion()
         if not (has_failed or awaiting):
-            if self._removals:
-                self._report_step(step := self._removals.pop(0))
+            if phase.removals:
+                self._report_step(step := phase.removals.pop(0))
                 return events.Apply(step, None)
             if self._plan.pruned and status.pruned is None:
                 return events.Prune()
-        for step in self._removals:
+        for step in phase.removals:
             reason = "did not succeed" if has_failed else "is not complete until the promotion"
             self._note(f"{step.name} was not removed, because the deployment {reason}")
         if not (errors := self._list_errors()):
             state = ReleaseState.AWAITING_PROMOTION if awaiting else ReleaseState.SUCCEEDED
             responded = status.responded if awaiting else stack.list_results(status)
-            tolerated = tuple(name for name, each in stack.services.items() if each.state is ServiceState.TOLERATED)
-            self._end(
+            tolerated = tuple(name for name, each in stack.services.items() if isinstance(each.state, Tolerated))
+            return self._end(
                 state,
                 awaiting_promotion=awaiting,
                 tolerated=tolerated,
                 addresses=stack.list_addresses(),
                 responded=responded,
             )
-        elif stack.conflict and not stack.failures:
+        if stack.conflict and not stack.failures:
             # A service that was removed early may lack its replacement. A failure retains the history to restore it.
             done = self._plan.steps[: status.applied]
             has_lost_service = len(done) < len(self._plan.steps) and any(step.spec is None for step in done)
-            self._end(ReleaseState.FAILED if has_lost_service else ReleaseState.SUPERSEDED, errors=errors)
-        else:
-            self.phase, self._is_fresh = Phase.DECIDING, False
-        return None
+            return self._end(ReleaseState.FAILED if has_lost_service else ReleaseState.SUPERSEDED, errors=errors)
+        return phases.Deciding()
 
     def _list_errors(self) -> tuple[ReleaseError, ...]:
         stack = self.stack
@@ -400,12 +381,13 @@ class ReleaseMachine:
         is_final = errors or not stack.list_awaiting_promotion() or self._status.applied < len(self._plan.steps)
         return (*errors, encode_error(stack.conflict)) if stack.conflict and is_final else errors
 
-    def _decide_rollback(self) -> Request | None:
+    def _inspect(self, fresh: Snapshot | None) -> Request:
+        if fresh is None:
+            return Observe(0.0, frozenset(self._plan.changed))
+        return events.Inspect(tuple(rollback.list_restored_specs(self._plan, fresh.services)))
+
+    def _decide_rollback(self, facts: events.Inspected) -> Phase:
         plan, stack = self._plan, self.stack
-        if not self._is_fresh:
-            return Observe(0.0, frozenset(plan.changed))
-        if self._facts is None:
-            return events.Inspect(tuple(rollback.list_restored_specs(plan, self._snapshot.services)))
         release = rollback.FailedRelease(
             plan=plan,
             status=self._status,
@@ -415,39 +397,33 @@ class ReleaseMachine:
             # An error after the last step doesn't show that the new version is broken, so it causes no rollback.
             is_rejected=bool(self._stopped) and self._status.applied < len(plan.steps),
         )
-        undone = rollback.select_undone(release, self._facts, self._out)
+        undone = rollback.select_undone(release, facts, self._out)
         awaiting = tuple(name for name in stack.list_awaiting_promotion() if name not in (undone or ()))
         if undone is None:
-            self._end(ReleaseState.FAILED, errors=self._list_errors(), awaiting_promotion=awaiting)
-        else:
-            self._save(
-                state=ReleaseState.ROLLING_BACK, errors=self._list_errors(), undone=undone, awaiting_promotion=awaiting
-            )
-            self.phase = Phase.RESTORING
-        return None
+            return self._end(ReleaseState.FAILED, errors=self._list_errors(), awaiting_promotion=awaiting)
+        self._save(
+            state=ReleaseState.ROLLING_BACK, errors=self._list_errors(), undone=undone, awaiting_promotion=awaiting
+        )
+        return phases.Undoing()
 
-    def _restore(self, now: float) -> Request | None:
-        if not self._is_undone:
-            if not self._snapshot.at:  # The cluster's time separates the crashes of the restored version.
-                return Observe(0.0, frozenset())
-            self._out.append(
-                events.SetInterruptText("interrupted: some services may still run the version that failed")
-            )
-            return events.Undo(self._status)
+    def _undo(self) -> Request:
+        if not self._snapshot.at:  # The cluster's time separates the crashes of the restored version.
+            return Observe(0.0, frozenset())
+        self._out.append(events.SetInterruptText("interrupted: some services may still run the version that failed"))
+        return events.Undo(self._status)
+
+    def _restore(self, now: float, fresh: Snapshot | None) -> Request | Phase:
         restored = list(self.stack.services.values())
-        if self._is_fresh:
-            self.stack.judge_restored(now, self._snapshot)
+        if fresh is not None:
+            self.stack.judge_restored(now, fresh)
             if request := self.stack.find_request():
                 return request
-        if not self._is_fresh or any(each.is_open for each in restored):
+        if fresh is None or any(each.is_open for each in restored):
             request = self._observe(now, restored)
             return replace(request, with_tasks=request.with_tasks | self._plan.changed)
-        is_running = all(each.state is ServiceState.RESTORED for each in restored)
-        state, warnings = rollback.judge_rollback(
-            self._plan, self._status, self._snapshot, self._out, is_running=is_running
-        )
-        self._end(state, warnings=(*self._status.warnings, *warnings))
-        return None
+        is_running = all(isinstance(each.state, Restored) for each in restored)
+        state, warnings = rollback.judge_rollback(self._plan, self._status, fresh, self._out, is_running=is_running)
+        return self._end(state, warnings=(*self._status.warnings, *warnings))
 
 
 def _list_changing(steps: Iterable[ReleaseStep]) -> list[str]:

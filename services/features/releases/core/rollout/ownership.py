@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 
-from swarmbus.features.releases.core.rollout.service import ServiceRelease, ServiceState
+from swarmbus.features.releases.core.rollout.service import ServiceRelease
+from swarmbus.features.releases.core.rollout.service_states import (
+    Converging,
+    Failed,
+)
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -27,12 +31,12 @@ def find_foreign_change(plan: ReleasePlan, each: ServiceRelease, current: Servic
         return "removed"
     if has_step_result(plan, step, current.spec):
         is_emptied = step.spec is not None and step.spec.mode != current.spec.mode == Replicated(replicas=0)
-        return "scaled to zero" if is_emptied and each.state is not ServiceState.FAILED else ""
+        return "scaled to zero" if is_emptied and not isinstance(each.state, Failed) else ""
     # An update that hasn't converged may be rolled back by its own failure action, which is a failure of the release.
-    if has_rollback_state(current) and each.state in {ServiceState.CONVERGING, ServiceState.FAILED}:
+    if has_rollback_state(current) and isinstance(each.state, Converging | Failed):
         return ""
     earlier = filter(None, (step.old, plan.rollback_targets.get(step.name)))
-    is_restored = each.state is ServiceState.FAILED and any(is_same_deployment(spec, current.spec) for spec in earlier)
+    is_restored = isinstance(each.state, Failed) and any(is_same_deployment(spec, current.spec) for spec in earlier)
     return "" if is_restored else "changed"
 
 

@@ -1,18 +1,11 @@
-"""The state machine of one service in a release.
-
-    PENDING ──► CONVERGING ◄──► VERIFYING ──► VERIFIED
-                    │               │
-                    ├───────────────┴──► FAILED, or TOLERATED if the problem existed before the release
-                    ▼
-    any state ──► LEFT                   after a rollback: RESTORING ──► RECHECKING ──► RESTORED
+"""The state machine of one service in a release. ``service_states.py`` has its states.
 
 Invariant: every state that waits has a deadline, and its error gives the reason for the wait.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from enum import StrEnum
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, assert_never
 
 from msgspec import Struct
@@ -23,17 +16,38 @@ from swarmbus.client.convergence import Convergence
 from swarmbus.client.failure_details import describe_finding
 from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.core.rollout.crashes import CrashCount
-from swarmbus.features.releases.core.rollout.events import Action, Note, Snapshot
+from swarmbus.features.releases.core.rollout.events import Action, Note, Resume, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, TaskFailure
 from swarmbus.features.releases.core.rollout.ports import PortChecks
 from swarmbus.features.releases.core.rollout.responses import Reach
+from swarmbus.features.releases.core.rollout.service_states import (
+    Baseline,
+    Checks,
+    Converging,
+    Failed,
+    Followed,
+    Left,
+    Open,
+    Pending,
+    Rechecking,
+    Removed,
+    Restored,
+    Restoring,
+    ServiceState,
+    Starting,
+    Tolerated,
+    Verdict,
+    Verified,
+    Verifying,
+    Version,
+)
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_occurrence_count
 from swarmbus.kit.model.status.legacy_text import get_update_reason
@@ -48,25 +62,6 @@ PORT_WAIT_S: Final = 5.0
 RECONNECT_S: Final = 1.0
 """How long a node that has reconnected gets to report a crash."""
 _ABSENT: Final = frozenset({NodeState.UNKNOWN, NodeState.DISCONNECTED})
-
-
-class ServiceState(StrEnum):
-    PENDING = "pending"
-    """Its step hasn't been applied."""
-    CONVERGING = "converging"
-    VERIFYING = "verifying"
-    """Its tasks run. They are watched for crashes, and their ports are checked."""
-    VERIFIED = "verified"
-    TOLERATED = "tolerated"
-    """It doesn't work, but the release neither changed it nor made it worse."""
-    FAILED = "failed"
-    LEFT = "left"
-    """Another client has changed or removed it, so the release neither judges it nor rolls it back."""
-    REMOVED = "removed"
-    RESTORING = "restoring"
-    RECHECKING = "rechecking"
-    """Its previous version runs, and gets the time to respond as it did before."""
-    RESTORED = "restored"
 
 
 class OtherServices(Struct, frozen=True, kw_only=True):
@@ -89,56 +84,62 @@ class ServiceRelease:
     def __init__(self, step: ReleaseStep, plan: ReleasePlan, out: list[Action]) -> None:
         self.step = step
         self.name = step.name
-        self.state = ServiceState.PENDING
-        self.service: Service | None = None
-        self.progress: Progress | None = None
-        self.failure: Failure | None = None
-        self.ports: PortChecks | None = None
-        self.running_task: TaskId | None = None
-        """A task of the current version."""
-        self.is_new = True
-        """Whether it has a version that no release has accepted yet."""
-        self.is_optional = False
-        """Whether its tasks had a problem before the release, which leaves it unchanged."""
-        self.before: Mapping[int, Reach] = {}
-        self.had_rejected_host = False
-        self.wants_diagnosis = False
-        self.wants_resume = False
-        self.has_converged = False
-        self.watch_left_s = 0.0
+        self.state: ServiceState = Pending()
+        self.request: Resume | None = None
+        """The request that the last snapshot calls for, until it is sent."""
         self._plan = plan
         self._out = out
-        self._is_rollback_expected = False
-        self._crashes: CrashCount | None = None
-        self._canary: ServiceSpec | None = None
-        self._tasks_progress: Progress | None = None
-        self._changed_at = 0.0
-        self._advanced_at = 0.0
-        self._situations: set[object] = set()
-        self._pending_at: float | None = None
-        self._turn_at: float | None = None
-        self._watched: frozenset[TaskId] = frozenset()
-        self._restarts = 0
-        self._steady_at: float | None = None
-        self._absent_at: float | None = None
-        self._waits_for = ""
+
+    @property
+    def service(self) -> Service | None:
+        return self.state.version.service if isinstance(self.state, Followed) else None
+
+    @property
+    def progress(self) -> Progress | None:
+        return self.state.progress if isinstance(self.state, Followed) else None
+
+    @property
+    def checks(self) -> Checks | None:
+        return self.state.checks if isinstance(self.state, Converging | Verifying | Verdict) else None
+
+    @property
+    def ports(self) -> PortChecks | None:
+        owner = self.state if isinstance(self.state, Rechecking) else self.checks
+        return None if owner is None else owner.ports
+
+    @property
+    def last_own_state(self) -> ServiceState:
+        """Its state, or the one in which another client took it from the release."""
+        return self.state.last if isinstance(self.state, Left) else self.state
+
+    @property
+    def is_new(self) -> bool:
+        return isinstance(self.state, Followed) and self.state.version.baseline.is_new
+
+    @property
+    def is_optional(self) -> bool:
+        return isinstance(self.state, Followed) and self.state.version.baseline.is_optional
 
     @property
     def is_open(self) -> bool:
-        return self.is_converging or self.state in {ServiceState.VERIFYING, ServiceState.RECHECKING}
+        return isinstance(self.state, Open)
 
     @property
     def is_converging(self) -> bool:
-        return self.state in {ServiceState.CONVERGING, ServiceState.RESTORING}
+        return isinstance(self.state, Starting)
 
     @property
     def awaits_promotion(self) -> bool:
-        is_judged = self.state in {ServiceState.VERIFYING, ServiceState.VERIFIED}
+        is_judged = isinstance(self.state, Verifying | Verified)
         return is_judged and self.progress is not None and self.progress.stage is Stage.AWAITING_PROMOTION
 
     @property
+    def has_converged(self) -> bool:
+        return self.checks is not None
+
+    @property
     def has_crashed(self) -> bool:
-        return self._crashes is not None and self._crashes.total > 0
+        return isinstance(self.state, Followed) and self.state.version.crashes.total > 0
 
     @property
     def has_canary(self) -> bool:
@@ -149,25 +150,35 @@ class ServiceRelease:
         slots = () if self.progress is None else self.progress.slots
         return any(each.current and TaskState.STARTING <= each.state <= TaskState.COMPLETE for each in slots)
 
-    def start(self, service: Service, since: float, *, is_restored: bool = False) -> None:
+    def start(self, service: Service, baseline: Baseline, since: float, *, is_restored: bool = False) -> None:
         """Begin to wait for a service that has received its step, or its rollback. ``since`` is the cluster's time."""
-        self.state = ServiceState.RESTORING if is_restored else ServiceState.CONVERGING
-        self.service = service
         # A rollback to the spec in the stack file counts as success. Any other leaves the service different from the file.
         is_left = self.step.verb is PlanAction.LEAVE and service.spec == self.step.spec
-        self._is_rollback_expected = is_restored or (is_left and has_rollback_state(service))
-        self._crashes = CrashCount(service.spec, self._plan, self.step, since)
+        version = Version(
+            service=service,
+            baseline=baseline,
+            crashes=CrashCount(service.spec, self._plan, self.step, since),
+            is_rollback_expected=is_restored or (is_left and has_rollback_state(service)),
+        )
+        self.state = Restoring(version) if is_restored else Converging(version)
+
+    def accept(self, progress: Progress | None = None) -> None:
+        self.state = Verified(self._get_version(), progress or self.progress, self.checks)
 
     def fail(self, failure: Failure) -> None:
-        self.state, self.failure, self.wants_diagnosis, self.wants_resume = ServiceState.FAILED, failure, False, False
+        self.state, self.request = Failed(self._get_version(), self.progress, self.checks, failure), None
 
-    def reopen(self) -> None:
-        """Discard a failure, so that the service is judged again later."""
-        self.state, self.failure, self._turn_at = ServiceState.CONVERGING, None, None
+    def leave(self) -> None:
+        self.state, self.request = Left(self.last_own_state), None
+
+    def reopen(self, wait: Converging) -> None:
+        """Discard the result of the last snapshot, so that the service continues its wait and is judged again later."""
+        wants_diagnosis = wait.wants_diagnosis and self.state is wait
+        self.state = replace(wait, checks=self.checks, turn_at=None, wants_diagnosis=wants_diagnosis)
 
     def describe_problem(self) -> str:
-        if isinstance(self.failure, SwarmError):
-            return str(self.failure)
+        if isinstance(self.state, Failed) and isinstance(self.state.failure, SwarmError):
+            return str(self.state.failure)
         progress = self.progress
         if progress is None:
             return "its tasks fail"
@@ -175,97 +186,92 @@ class ServiceRelease:
         return f"{progress.done} of {progress.desired} tasks run" + (reason and f" ({reason})")
 
     def tolerate(self, problem: str = "") -> None:
-        self.state, self.wants_diagnosis, problem = ServiceState.TOLERATED, False, problem or self.describe_problem()
+        problem = problem or self.describe_problem()
+        self.state = Tolerated(self._get_version(), self.progress, self.checks)
         self._note(f"warning: {self.name} is unchanged, and has a problem that this release didn't cause: {problem}")
         self._note(f"  hint: run `swarmctl why {self.name}` for a suggested fix")
 
     def observe(self, now: float, snapshot: Snapshot, others: OtherServices) -> None:
-        self.service = snapshot.services[self.name]
-        self.wants_diagnosis = self.wants_resume = False
-        match self.state:
-            case ServiceState.CONVERGING | ServiceState.RESTORING:
-                self._converge(now, snapshot, others)
-            case ServiceState.VERIFYING:
-                self._verify(now, snapshot, others)
-            case ServiceState.RECHECKING:
-                self._recheck(now, snapshot)
-            case (
-                ServiceState.PENDING
-                | ServiceState.VERIFIED
-                | ServiceState.TOLERATED
-                | ServiceState.FAILED
-                | ServiceState.LEFT
-                | ServiceState.REMOVED
-                | ServiceState.RESTORED
-            ):
+        self._get_version().service, self.request = snapshot.services[self.name], None
+        match state := self.state:
+            case Converging() | Restoring():
+                self._converge(state, now, snapshot, others)
+            case Verifying():
+                self._verify(state, now, snapshot, others)
+            case Rechecking():
+                self._recheck(state, now, snapshot)
+            case Pending() | Removed() | Verified() | Tolerated() | Failed() | Left() | Restored():
                 pass
             case _:
-                assert_never(self.state)
+                assert_never(state)
+
+    def _get_version(self) -> Version:
+        assert isinstance(self.state, Followed), "only a service that has received its step is judged"
+        return self.state.version
 
     def _note(self, text: str) -> None:
         self._out.append(Note(text))
 
-    def _read_tasks(self, snapshot: Snapshot) -> tuple[Convergence, list[Task]]:
+    def _read_tasks(self, version: Version, snapshot: Snapshot) -> tuple[Convergence, list[Task]]:
         """Return a view of the service, and the tasks of its current version."""
-        assert self._crashes is not None, "the service has started"
         tasks = snapshot.tasks[self.name]
         view = Convergence(
             snapshot.services[self.name],
             tasks,
             snapshot.specs.get(self.name, ()),
-            rollback=self._is_rollback_expected,
-            canary_spec=self._canary,
-            is_between_runs=self._crashes.is_between_runs,
+            rollback=version.is_rollback_expected,
+            canary_spec=version.canary,
+            is_between_runs=version.crashes.is_between_runs,
         )
-        self._canary, current = view.canary_spec, {each.id: each for each in tasks if view.has_current_spec(each)}
-        self._crashes.read_history(each for each in tasks if each.id not in current and each.status.state.terminal)
-        self.running_task = next((each.id for each in current.values() if is_reachable(snapshot, each)), None)
+        version.canary, current = view.canary_spec, {each.id: each for each in tasks if view.has_current_spec(each)}
+        version.crashes.read_history(each for each in tasks if each.id not in current and each.status.state.terminal)
+        version.running_task = next((each.id for each in current.values() if is_reachable(snapshot, each)), None)
         return view, list(current.values())
 
     # -- converging
 
-    def _converge(self, now: float, snapshot: Snapshot, others: OtherServices) -> None:
-        service, (view, tasks) = snapshot.services[self.name], self._read_tasks(snapshot)
+    def _converge(self, state: Starting, now: float, snapshot: Snapshot, others: OtherServices) -> None:
+        service, (view, tasks) = snapshot.services[self.name], self._read_tasks(state.version, snapshot)
         progress = view.progress()
-        if progress != self._tasks_progress or view.is_canary_running:
-            self._tasks_progress, self._changed_at = progress, now
-            self._record_advance(now, progress, is_certain=view.is_canary_running)
-        if others.has_turn and self._turn_at is None:
-            self._turn_at = now
+        if progress != state.tasks_progress or view.is_canary_running:
+            state.tasks_progress, state.changed_at = progress, now
+            self._record_advance(state, now, progress, is_certain=view.is_canary_running)
+        if others.has_turn and state.turn_at is None:
+            state.turn_at = now
         is_resumable = self._is_paused_by_crash(service, tasks)
         if is_resumable:
             progress = replace(progress, stage=Stage.WORKING, message="")
-        if self._has_failed_by_crashes(now, snapshot, progress, tasks, others):
+        if self._has_failed_by_crashes(state.version, now, snapshot, progress, tasks, others):
             return
         if is_resumable:
-            self._resume_if_recovered(snapshot, tasks)
-        if progress.stage is Stage.WORKING and self._has_lost_dependency(now, tasks, others):
+            self._resume_if_recovered(state.version, snapshot, tasks)
+        if progress.stage is Stage.WORKING and self._has_lost_dependency(state, now, tasks, others):
             return
-        stalled_s = now - self._changed_at
+        stalled_s = now - state.changed_at
         reply = snapshot.diagnoses.get(self.name)
-        self.wants_diagnosis = waiting.needs_diagnosis(progress, stalled_s)
-        if self.wants_diagnosis and reply is None:
-            if self.progress is None or not progress.ended:
-                self.progress = replace(progress, stage=Stage.WORKING)
+        state.wants_diagnosis = waiting.needs_diagnosis(progress, stalled_s)
+        if state.wants_diagnosis and reply is None:
+            if state.progress is None or not progress.ended:
+                state.progress = replace(progress, stage=Stage.WORKING)
         else:
-            self._conclude_wait(now, snapshot, self._diagnose(progress, reply, stalled_s, tasks), tasks)
+            self._conclude_wait(state, now, snapshot, self._diagnose(state, progress, reply, stalled_s, tasks), tasks)
         if self.is_converging:
-            self._check_deadlines(now, service, reply)
+            self._check_deadlines(state, now, service, reply)
 
-    def _record_advance(self, now: float, progress: Progress, *, is_certain: bool) -> None:
+    def _record_advance(self, state: Starting, now: float, progress: Progress, *, is_certain: bool) -> None:
         """Restart the clock of the stall limit, unless the service has been in the same situation before."""
         situation = progress.done, progress.desired, frozenset(each.state for each in progress.slots if each.current)
-        if is_certain or situation not in self._situations:
-            self._advanced_at = now
-        self._situations.add(situation)
+        if is_certain or situation not in state.situations:
+            state.advanced_at = now
+        state.situations.add(situation)
 
-    def _has_lost_dependency(self, now: float, tasks: Sequence[Task], others: OtherServices) -> bool:
+    def _has_lost_dependency(self, state: Starting, now: float, tasks: Sequence[Task], others: OtherServices) -> bool:
         """Fail a service whose tasks wait for a dependency that won't start. While it may, stop this service's clock."""
         if self.has_crashed or any(TaskState.NEW < each.status.state <= TaskState.RUNNING for each in tasks):
             return False
         if others.awaits_dependency:
-            self._changed_at = self._advanced_at = now
-        is_held = now - self._changed_at >= waiting.DIAGNOSE_AFTER_S or any(
+            state.changed_at = state.advanced_at = now
+        is_held = now - state.changed_at >= waiting.DIAGNOSE_AFTER_S or any(
             each.status.state is TaskState.NEW for each in tasks
         )
         if not (others.lost_dependencies and is_held):
@@ -275,26 +281,30 @@ class ServiceRelease:
         return True
 
     def _diagnose(
-        self, progress: Progress, reply: WhyReply | None, stalled_s: float, tasks: Sequence[Task]
+        self, state: Starting, progress: Progress, reply: WhyReply | None, stalled_s: float, tasks: Sequence[Task]
     ) -> Progress:
-        if reply is None or not self.wants_diagnosis:
+        if reply is None or not state.wants_diagnosis:
             return progress
         if progress.stage is Stage.CONVERGED:
             # The checks of the ports judge tasks that may still be starting, and have a deadline that the user can set.
             # To the leader, a worker that exits after each batch looks like one that keeps failing.
-            is_recycling = self._crashes is not None and any(map(self._crashes.is_between_runs, tasks))
+            is_recycling = any(map(state.version.crashes.is_between_runs, tasks))
             issues = () if is_recycling else tuple(each for each in reply.issues if not each.may_be_starting)
             reply = replace(reply, issues=issues)
         idle_s = self._plan.idle_s if self._plan.timeout_s is None else None
         return waiting.apply_diagnosis(progress, reply, stalled_s=stalled_s, idle_s=idle_s)
 
-    def _conclude_wait(self, now: float, snapshot: Snapshot, progress: Progress, tasks: Sequence[Task]) -> None:
-        self.progress = progress
+    def _conclude_wait(
+        self, state: Starting, now: float, snapshot: Snapshot, progress: Progress, tasks: Sequence[Task]
+    ) -> None:
+        state.progress = progress
         if progress.stage is Stage.FAILED:
             update = snapshot.services[self.name].update_status
             failed = (each.task_id for each in progress.slots if each.state in {TaskState.FAILED, TaskState.REJECTED})
             has_update_failed = (
-                update is not None and update.state is not UpdateState.COMPLETED and not self._is_rollback_expected
+                update is not None
+                and update.state is not UpdateState.COMPLETED
+                and not state.version.is_rollback_expected
             )
             task_id = (
                 progress.failed_task
@@ -304,30 +314,31 @@ class ServiceRelease:
             is_own = task_id and not progress.is_timed_out
             self.fail(TaskFailure(TaskId(str(task_id)), progress) if is_own else waiting.build_wait_error(progress))
         elif progress.ended:
-            self.has_converged, self.wants_diagnosis, self._turn_at = True, False, None
-            if self.state is ServiceState.RESTORING:
-                has_responded = any(each > Reach.REFUSED for each in self.before.values())
-                self.state = ServiceState.RECHECKING if has_responded else ServiceState.RESTORED
-                self._changed_at = now
-            else:
-                self.state, self._changed_at, self._steady_at = ServiceState.VERIFYING, now, None
+            state.changed_at = now
+            if isinstance(state, Converging):
                 running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
-                self._watched = frozenset(() if progress.job else (each.id for each in running))
+                watched = frozenset(() if progress.job else (each.id for each in running))
+                checks = state.checks or Checks()
+                self.state = Verifying(state.version, progress, state.tasks_progress, checks, now, watched)
+            elif any(each > Reach.REFUSED for each in state.version.baseline.ports.values()):
+                self.state = Rechecking(state.version, progress, now)
+            else:
+                self.state = Restored(state.version, progress)
 
-    def _check_deadlines(self, now: float, service: Service, reply: WhyReply | None) -> None:
-        progress, timeout_s = self.progress, limits.get_start_timeout(service.spec, self._plan)
+    def _check_deadlines(self, state: Starting, now: float, service: Service, reply: WhyReply | None) -> None:
+        progress, timeout_s = state.progress, limits.get_start_timeout(service.spec, self._plan)
         assert progress is not None, "the service was observed"
         if timeout_s is not None:
             is_undecided = (
-                self.wants_diagnosis and reply is None and self._tasks_progress and self._tasks_progress.ended
+                state.wants_diagnosis and reply is None and state.tasks_progress and state.tasks_progress.ended
             )
-            if self._turn_at is not None and now - self._turn_at >= timeout_s and not is_undecided:
+            if state.turn_at is not None and now - state.turn_at >= timeout_s and not is_undecided:
                 self.fail(waiting.build_timeout_error(progress.name, progress, timeout_s))
             return
         states = {each.state for each in progress.slots}
         is_working = TaskState.PREPARING in states or (progress.job and TaskState.RUNNING in states)
         limit_s = limits.get_stall_limit(service.spec, self._plan, is_working=is_working)
-        if now - self._advanced_at >= limit_s:
+        if now - state.advanced_at >= limit_s:
             error = waiting.build_timeout_error(progress.name, progress, round(limit_s))
             if reply is not None:
                 for finding in reply.findings[:1]:
@@ -338,17 +349,22 @@ class ServiceRelease:
     # -- crashes
 
     def _has_failed_by_crashes(
-        self, now: float, snapshot: Snapshot, progress: Progress, tasks: Sequence[Task], others: OtherServices
+        self,
+        version: Version,
+        now: float,
+        snapshot: Snapshot,
+        progress: Progress,
+        tasks: Sequence[Task],
+        others: OtherServices,
     ) -> bool:
         """Count new crashes, and fail the service if it doesn't recover. An update's own verdict comes first."""
-        assert self._crashes is not None, "the service has started"
-        is_undone = has_rollback_state(snapshot.services[self.name]) and not self._is_rollback_expected
+        is_undone = has_rollback_state(snapshot.services[self.name]) and not version.is_rollback_expected
         if progress.job or is_undone:
             return False
-        new = self._crashes.update(now, tasks)
+        new = version.crashes.update(now, tasks)
         if progress.stage is Stage.FAILED:
             return False
-        if (fatal := self._crashes.find_fatal(now, tasks, new, has_peer=others.has_peer)) is None:
+        if (fatal := version.crashes.find_fatal(now, tasks, new, has_peer=others.has_peer)) is None:
             return False
         self.fail(TaskFailure(fatal[0].id, progress, fatal[1]))
         return True
@@ -363,114 +379,120 @@ class ServiceRelease:
         failed = next((each for each in tasks if each.id == reason.task_id), None)
         return (
             is_default
-            and self.state is ServiceState.CONVERGING
+            and isinstance(self.state, Converging)
             and reason.code is ReasonCode.TASK_FAILED
             and (failed is None or failed.status.state is TaskState.FAILED)
             and get_canary_status(service) is None
             and _can_restart(service, tasks)
         )
 
-    def _resume_if_recovered(self, snapshot: Snapshot, tasks: Sequence[Task]) -> None:
+    def _resume_if_recovered(self, version: Version, snapshot: Snapshot, tasks: Sequence[Task]) -> None:
         """Resume an update whose new tasks have recovered. A start-first update retries only once it is resumed."""
-        assert self._crashes is not None, "the service has started"
         active = [each for each in tasks if each.desired_state <= TaskState.RUNNING]
         running = [each for each in active if each.status.state is TaskState.RUNNING]
         finished = [
-            each for each in active if each.status.state is TaskState.COMPLETE and not self._crashes.has_crashed(each)
+            each for each in active if each.status.state is TaskState.COMPLETE and not version.crashes.has_crashed(each)
         ]
         if len(running) + len(finished) == len(active) and not any(
-            self._crashes.get_time_left(each, snapshot.at) for each in running
+            version.crashes.get_time_left(each, snapshot.at) for each in running
         ):
-            self.wants_resume = True
+            self.request = Resume(version.service)
             if active:
                 self._note(f"warning: {self.name} crashed and has recovered, so its update continues")
 
     # -- verifying
 
-    def _verify(self, now: float, snapshot: Snapshot, others: OtherServices) -> None:
-        crashes, (view, tasks) = self._crashes, self._read_tasks(snapshot)
-        assert crashes is not None, "the service has started"
-        assert self.progress is not None, "the service has converged"
-        count = crashes.total
-        if not self.progress.job and self._has_failed_by_crashes(now, snapshot, view.progress(), tasks, others):
+    def _verify(self, state: Verifying, now: float, snapshot: Snapshot, others: OtherServices) -> None:
+        crashes, (view, tasks) = state.version.crashes, self._read_tasks(state.version, snapshot)
+        count, state.wants_diagnosis = crashes.total, False
+        if not state.progress.job and self._has_failed_by_crashes(
+            state.version, now, snapshot, view.progress(), tasks, others
+        ):
             return
-        watched = [each for each in tasks if each.id in self._watched]
+        watched = [each for each in tasks if each.id in state.watched]
         running = [each for each in watched if each.status.state is each.desired_state is TaskState.RUNNING]
         has_exited = any(each.status.state is TaskState.COMPLETE for each in watched)
-        if crashes.total > count or (self._watched and not running and not has_exited):
-            self._watch_again(now, is_crash=crashes.total > count)
+        if crashes.total > count or (state.watched and not running and not has_exited):
+            self._watch_again(state, now, is_crash=crashes.total > count)
             return
-        self.watch_left_s = max((crashes.get_time_left(each, snapshot.at) for each in running), default=0.0)
+        state.watch_left_s = max((crashes.get_time_left(each, snapshot.at) for each in running), default=0.0)
         if snapshot.nodes is None:
             return
-        if self._steady_at is None and not self.watch_left_s and not self._may_still_fail(now, snapshot, running):
-            self._steady_at = now
+        if (
+            state.steady_at is None
+            and not state.watch_left_s
+            and not self._may_still_fail(state, now, snapshot, running)
+        ):
+            state.steady_at = now
         if others.can_probe:
-            self._check_ports(now, snapshot, tasks)
+            self._check_ports(state, now, snapshot, tasks)
 
-    def _watch_again(self, now: float, *, is_crash: bool) -> None:
+    def _watch_again(self, state: Verifying, now: float, *, is_crash: bool) -> None:
         """Wait for the tasks that replace the watched ones, as after a crash, a rotation, or a drain."""
         if not is_crash:  # Crashes have their own deadline, which a port's check must not extend.
-            self._restarts, self.ports = self._restarts + 1, None
-        self._situations.clear()
-        self._advanced_at = now
-        self.state, self._changed_at, self.watch_left_s = ServiceState.CONVERGING, now, 0.0
-        if self._restarts > WATCH_RESTARTS_MAX:
+            state.checks.restarts, state.checks.ports = state.checks.restarts + 1, None
+        self.state = Converging(
+            state.version, state.progress, state.tasks_progress, changed_at=now, advanced_at=now, checks=state.checks
+        )
+        if state.checks.restarts > WATCH_RESTARTS_MAX:
             self.fail(DeadlineExceeded(f"service {self.name!r} was not verified: its tasks keep being replaced"))
 
-    def _may_still_fail(self, now: float, snapshot: Snapshot, running: Sequence[Task]) -> bool:
+    def _may_still_fail(self, state: Verifying, now: float, snapshot: Snapshot, running: Sequence[Task]) -> bool:
         """Return whether a crash may not be stored yet, or a migration that is not a job is still running.
 
         A node's restart can take minutes, so it counts only for a service that has no watched task on another node.
         """
         states = {_get_node_state(snapshot, each) for each in running}
         if NodeState.UNKNOWN in states or states == {NodeState.DISCONNECTED}:
-            self._absent_at = now
-        if self._absent_at is not None and now - self._absent_at < RECONNECT_S:
+            state.checks.absent_at = now
+        if state.checks.absent_at is not None and now - state.checks.absent_at < RECONNECT_S:
             return True
         spec = snapshot.services[self.name].spec
         if not (running and self.is_new and get_completion(spec, snapshot.tasks[self.name]) is Completion.ONCE):
             return False
-        if now - self._changed_at < limits.get_deadline(spec, self._plan):
-            self._report_wait("its task to finish, as it did in an earlier version")
+        if now - state.converged_at < limits.get_deadline(spec, self._plan):
+            self._report_wait(state.checks, "its task to finish, as it did in an earlier version")
             return True
         self._note(f"warning: {self.name} is still running; use `mode: replicated-job` to wait for its result")
         return False
 
-    def _check_ports(self, now: float, snapshot: Snapshot, tasks: Sequence[Task]) -> None:
-        service = snapshot.services[self.name]
-        if self.ports is None:
+    def _check_ports(self, state: Verifying, now: float, snapshot: Snapshot, tasks: Sequence[Task]) -> None:
+        service, baseline, checks = state.version.service, state.version.baseline, state.checks
+        if checks.ports is None:
             nodes = list((snapshot.nodes or {}).values())
-            self.ports = PortChecks(
-                service, nodes, self._plan, self.before, is_new=self.is_new, had_rejected_host=self.had_rejected_host
+            checks.ports = PortChecks(
+                service,
+                nodes,
+                self._plan,
+                baseline.ports,
+                is_new=baseline.is_new,
+                had_rejected_host=baseline.had_rejected_host,
             )
         active = [each for each in tasks if each.desired_state <= TaskState.RUNNING and not each.status.state.terminal]
         active = [] if isinstance(service.spec.mode, ReplicatedJob | GlobalJob) else active
         targets = _list_targets(snapshot, active)
-        if failure := self.ports.find_failure(can_retry=bool(active)):
+        if failure := checks.ports.find_failure(can_retry=bool(active)):
             self.fail(failure)
             return
-        steady_at = self._steady_at
-        self._out += self.ports.plan_probes(now, targets, steady_at)
-        if steady_at is not None and (not active or self.ports.is_finished(steady_at)):
-            self._finish(now, snapshot)
+        steady_at = state.steady_at
+        self._out += checks.ports.plan_probes(now, targets, steady_at)
+        if steady_at is not None and (not active or checks.ports.is_finished(steady_at)):
+            self._finish(state, checks.ports, now, snapshot)
         elif (
-            now - self._changed_at >= limits.STALL_S + limits.get_deadline(service.spec, self._plan)
+            now - state.converged_at >= limits.STALL_S + limits.get_deadline(service.spec, self._plan)
             and steady_at is not None
             and not targets
         ):
             self.fail(DeadlineExceeded(f"service {self.name!r} was not verified: none of its tasks can be reached"))
 
-    def _finish(self, now: float, snapshot: Snapshot) -> None:
+    def _finish(self, state: Verifying, ports: PortChecks, now: float, snapshot: Snapshot) -> None:
         """Accept the service, unless it still waits for a port, a volume's node, a certificate, or an eligible node."""
-        assert self.progress is not None, "the service has converged"
-        assert self.ports is not None, "its ports were checked"
         service, reply, plan = snapshot.services[self.name], snapshot.diagnoses.get(self.name), self._plan
         problem, limit_s = "", 0.0
-        if plan.is_app and isinstance(service.spec.mode, Global) and not self.progress.desired:
+        if plan.is_app and isinstance(service.spec.mode, Global) and not state.progress.desired:
             problem = "an eligible node"
-        elif self.progress.message or (plan.is_app and service.spec.endpoint.ports):
-            self.wants_diagnosis = True
+        elif state.progress.message or (plan.is_app and service.spec.endpoint.ports):
+            state.wants_diagnosis = True
             if reply is None:
                 return
             findings = [
@@ -479,43 +501,44 @@ class ServiceRelease:
             problem = "; ".join(dict.fromkeys(map(describe_finding, findings)))
             is_ordering = all(each.certificate and not each.remedy for each in findings)
             limit_s = limits.get_start_timeout(service.spec, plan) or (plan.idle_s if is_ordering else PORT_WAIT_S)
-        self._pending_at = now if self._pending_at is None else self._pending_at
-        if problem and self.is_new and now - self._pending_at < limit_s:
-            self._report_wait(problem)
+        state.checks.passed_at = now if state.checks.passed_at is None else state.checks.passed_at
+        if problem and self.is_new and now - state.checks.passed_at < limit_s:
+            self._report_wait(state.checks, problem)
             return
-        self._out += map(Note, (*self.ports.report(), *self._list_warnings()))
+        self._out += map(Note, (*ports.report(), *self._list_warnings(state.version)))
         if not problem:
-            self.state, self.wants_diagnosis = ServiceState.VERIFIED, False
+            self.accept()
         elif self.is_new:
             self.fail(DeadlineExceeded(f"service {self.name!r} runs, but is still waiting for {problem}"))
         else:
             self.tolerate(f"it waits for {problem}")
 
-    def _recheck(self, now: float, snapshot: Snapshot) -> None:
+    def _recheck(self, state: Rechecking, now: float, snapshot: Snapshot) -> None:
         """Wait for a restored version's ports. Nothing is left to roll back, so a problem is only a warning."""
         if snapshot.nodes is None:
             return
-        service, (_, tasks) = snapshot.services[self.name], self._read_tasks(snapshot)
-        if self.ports is None:
-            self.ports = PortChecks(service, list(snapshot.nodes.values()), self._plan, self.before, is_new=False)
+        service, (_, tasks) = snapshot.services[self.name], self._read_tasks(state.version, snapshot)
+        if state.ports is None:
+            state.ports = PortChecks(
+                service, list(snapshot.nodes.values()), self._plan, state.version.baseline.ports, is_new=False
+            )
         targets = _list_targets(snapshot, tasks)
-        self._out += self.ports.plan_probes(now, targets, self._changed_at)
-        is_late = now - self._changed_at >= limits.get_deadline(service.spec, self._plan)
-        if self.ports.is_finished(self._changed_at) or (not targets and (is_late or is_asleep(service))):
-            self._out += map(Note, self.ports.report())
-            self.state = ServiceState.RESTORED
+        self._out += state.ports.plan_probes(now, targets, state.converged_at)
+        is_late = now - state.converged_at >= limits.get_deadline(service.spec, self._plan)
+        if state.ports.is_finished(state.converged_at) or (not targets and (is_late or is_asleep(service))):
+            self._out += map(Note, state.ports.report())
+            self.state = Restored(state.version, state.progress)
 
-    def _list_warnings(self) -> Iterator[str]:
-        assert self._crashes is not None, "the service has started"
-        if total := self._crashes.total:
+    def _list_warnings(self, version: Version) -> Iterator[str]:
+        if total := version.crashes.total:
             yield f"warning: {self.name} failed {format_occurrence_count(total)}, and has recovered; see `swarmctl service ps {self.name}`"
-        if self._crashes.has_early_exit:
+        if version.crashes.has_early_exit:
             yield f"warning: {self.name} exited with code 0, and is restarted; to run it only once, use `mode: replicated-job`"
 
-    def _report_wait(self, reason: str) -> None:
-        if reason != self._waits_for and not self._plan.quiet:
+    def _report_wait(self, checks: Checks, reason: str) -> None:
+        if reason != checks.reported_wait and not self._plan.quiet:
             self._note(f"{self.name}: waiting for {reason}")
-        self._waits_for = reason
+        checks.reported_wait = reason
 
 
 def _list_targets(snapshot: Snapshot, tasks: Sequence[Task]) -> list[TaskId]:

@@ -16,14 +16,25 @@ from swarmbus.features.releases.core.rollout.events import (
     Note,
     ReportFailure,
     Request,
-    Resume,
     SettingsTarget,
     Snapshot,
 )
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, StartupFailed, is_broken
 from swarmbus.features.releases.core.rollout.ownership import find_foreign_change
 from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.core.rollout.service import OtherServices, ServiceRelease, ServiceState, is_reachable
+from swarmbus.features.releases.core.rollout.service import OtherServices, ServiceRelease, is_reachable
+from swarmbus.features.releases.core.rollout.service_states import (
+    Baseline,
+    Converging,
+    Failed,
+    Followed,
+    Left,
+    Removed,
+    Restored,
+    Tolerated,
+    Verified,
+    Verifying,
+)
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -72,8 +83,7 @@ class StackProgress:
 
     @property
     def failures(self) -> dict[str, Failure]:
-        failed = (each for each in self.services.values() if each.state is ServiceState.FAILED)
-        return {each.name: each.failure for each in failed if each.failure is not None}
+        return {name: each.state.failure for name, each in self.services.items() if isinstance(each.state, Failed)}
 
     @property
     def is_settled(self) -> bool:
@@ -90,14 +100,13 @@ class StackProgress:
     def find_request(self) -> Request | None:
         """Report new failures, and return the request that a service needs before the release continues."""
         for each in self.services.values():
-            if each.state is ServiceState.FAILED and each.name not in self.errors:
-                if isinstance(each.failure, SwarmError):
-                    self.report_failure(each.name, each.failure)
-                elif each.failure is not None and each.service is not None:
-                    return Explain(each.service, each.failure)
-            elif each.wants_resume and each.service is not None:
-                each.wants_resume = False
-                return Resume(each.service)
+            if isinstance(state := each.state, Failed) and each.name not in self.errors:
+                if not isinstance(state.failure, SwarmError):
+                    return Explain(state.version.service, state.failure)
+                self.report_failure(each.name, state.failure)
+            elif request := each.request:
+                each.request = None
+                return request
         return None
 
     # -- applying
@@ -116,31 +125,34 @@ class StackProgress:
         """Record that a step was applied."""
         each = self.services[step.name]
         if service is None:
-            each.state = ServiceState.REMOVED
+            each.state = Removed()
             return
-        each.is_new = (
+        is_new = (
             step.name in self._changed
             or step.name not in self._precedent.accepted
             or uses_rotated_object(self._plan, service)
             or (service.update_status is not None and service.update_status.state not in _SETTLED_UPDATES)
         )
-        each.is_optional = not each.is_new and step.name in status.was_down
-        each.before = list_previous_results(self._plan, status, step.name)
-        each.had_rejected_host = step.name in status.had_rejected_host
-        each.start(service, since)
+        baseline = Baseline(
+            ports=list_previous_results(self._plan, status, step.name),
+            had_rejected_host=step.name in status.had_rejected_host,
+            is_new=is_new,
+            is_optional=not is_new and step.name in status.was_down,
+        )
+        each.start(service, baseline, since)
         mode = service.spec.mode
         if isinstance(mode, ReplicatedJob | GlobalJob) and mode.schedule is not None and step.name not in self._needed:
             # Ignore a run that has failed or is in progress, because the release applies to the next run.
-            each.state, message = ServiceState.VERIFIED, "waiting for its next run"
-            each.progress = Progress(
+            progress = Progress(
                 service_id=service.id,
                 name=step.name,
                 stage=Stage.CONVERGED,
                 done=0,
                 desired=0,
                 job=True,
-                message=message,
+                message="waiting for its next run",
             )
+            each.accept(progress)
 
     def list_awaited(self, step: ReleaseStep) -> list[ServiceRelease]:
         """Return the services that a step still waits for."""
@@ -171,14 +183,16 @@ class StackProgress:
         awaited, required = self.list_awaited(step), {need.service for need in step.needs}
         self.check_ownership(snapshot, awaited)
         self._display.add(awaited)
-        for each in (each for each in awaited if each.is_converging):
+        for each in awaited:
+            if not isinstance(wait := each.state, Converging):
+                continue
             each.observe(now, snapshot, self._describe_others(each, awaited))
-            if each.name not in required and (each.has_crashed or each.state is ServiceState.FAILED):
+            if each.name not in required and (each.has_crashed or isinstance(each.state, Failed)):
                 self._out.append(
                     Note(f"warning: running {step.name} although {each.name} is not ready: {each.describe_problem()}")
                 )
                 self._waived.add(each.name)
-                each.reopen()
+                each.reopen(wait)
         for each in (each for each in awaited if each.name in required and each.awaits_promotion):
             error = FailedPrecondition(f"{step.name} needs the new version of {each.name}, which is a canary")
             error.add_note(f"run `swarmctl service promote {each.name}`, and then deploy again")
@@ -190,7 +204,9 @@ class StackProgress:
     def describe_stop(self, unchanged: Sequence[str]) -> Iterator[Note]:
         """Describe a release that a failure has stopped before its last step."""
         failed = next(iter(self.errors))
-        applied = (each for each in self.services.values() if each.service is not None and each.name != failed)
+        applied = (
+            each for each in self.services.values() if isinstance(each.last_own_state, Followed) and each.name != failed
+        )
         changed = (*self._plan.rotated, *(each.name for each in applied if each.step.verb is not PlanAction.LEAVE))
         if changed:
             yield Note(f"{failed} failed, so these services were not changed: {', '.join(unchanged)}")
@@ -206,19 +222,19 @@ class StackProgress:
         for name, spec in reversed(self._plan.specs.items()):
             if name in first:
                 first.update(each.service for each in spec.depends_on)
-        waiting = (each for each in self.services.values() if each.is_converging or each.state is ServiceState.VERIFIED)
+        waiting = (each for each in self.services.values() if each.is_converging or isinstance(each.state, Verified))
         self._display.add(sorted(waiting, key=lambda each: (each.is_optional, each.name not in first)))
 
     def check_ownership(self, snapshot: Snapshot, services: Sequence[ServiceRelease] = ()) -> None:
         """Let go of the services that no longer have the planned spec."""
-        applied = [each for each in self.services.values() if each.service and each.state is not ServiceState.LEFT]
+        applied = [each for each in self.services.values() if isinstance(each.state, Followed)]
         has_others = any(each.step.spec and not is_unscheduled_job(each.step.spec) for each in applied)
         for each in services or applied:
             current = snapshot.services.get(each.name)
             if each.name in self.superseded:
                 self._leave(each, "changed")
             elif has_others and each.has_converged and each.step.spec and is_unscheduled_job(each.step.spec):
-                each.state = ServiceState.VERIFIED  # Changing a job after it has completed doesn't undo its work.
+                each.accept()  # Changing a job after it has completed doesn't undo its work.
             elif each.awaits_promotion and current and current.update_status and has_rollback_state(current):
                 error = StartupFailed(f"{each.name}: {current.update_status.message}")
                 error.add_note(f"  hint: run `swarmctl why {each.name}` for details")
@@ -228,7 +244,7 @@ class StackProgress:
 
     def _leave(self, each: ServiceRelease, change: str) -> None:
         self.record_conflict(concurrent_change_error(each.name, change))
-        each.state, each.progress, each.wants_resume = ServiceState.LEFT, None, False
+        each.leave()
         self.errors.pop(each.name, None)
 
     def _record_results(self, now: float, snapshot: Snapshot) -> None:
@@ -246,7 +262,7 @@ class StackProgress:
         self._judge_each(now, snapshot, [each for each in observed if each.is_new], can_probe=self.is_settled)
         is_decided = not any(each.is_new and each.is_open for each in self.services.values())
         self._judge_each(now, snapshot, [each for each in observed if not each.is_new], can_probe=is_decided)
-        self._display.add(each for each in observed if each.state is ServiceState.CONVERGING)
+        self._display.add(each for each in observed if isinstance(each.state, Converging))
         self._display.show(now)
         self._announce_watch()
 
@@ -257,10 +273,11 @@ class StackProgress:
         for each in services:
             each.observe(now, snapshot, self._describe_others(each, everything, can_probe=can_probe))
             # An unchanged service fails a release only with a port that got worse, or with tasks that started to crash.
-            is_worse = isinstance(each.failure, PortFailure) or (is_broken(each.failure) and not each.is_optional)
-            if each.state is ServiceState.FAILED and not each.is_new and not is_worse:
+            failure = each.state.failure if isinstance(each.state, Failed) else None
+            is_worse = isinstance(failure, PortFailure) or (is_broken(failure) and not each.is_optional)
+            if failure is not None and not each.is_new and not is_worse:
                 each.tolerate()
-            if each.state is ServiceState.CONVERGING:
+            if isinstance(each.state, Converging):
                 self._announced.discard(each.name)
 
     def _describe_others(
@@ -270,24 +287,27 @@ class StackProgress:
         needed = [
             self.services[need.service] for need in (spec.depends_on if spec else ()) if need.service in self.services
         ]
-        lost = {ServiceState.FAILED, ServiceState.LEFT, ServiceState.TOLERATED}
         return OtherServices(
             has_turn=self._display.first_converging is each,
             awaits_dependency=any(other.is_converging and other in observed for other in needed),
-            lost_dependencies=tuple(sorted(other.name for other in needed if other.state in lost)),
+            lost_dependencies=tuple(
+                sorted(other.name for other in needed if isinstance(other.state, Failed | Left | Tolerated))
+            ),
             has_peer=lambda: any(_may_be_awaited(other, each) for other in self.services.values()),
             can_probe=can_probe,
         )
 
     def _announce_watch(self) -> None:
-        watched = [each for each in self.services.values() if each.state is ServiceState.VERIFYING]
-        left_s = max((each.watch_left_s for each in watched), default=0.0)
+        watched = {
+            name: each.state.watch_left_s for name, each in self.services.items() if isinstance(each.state, Verifying)
+        }
+        left_s = max(watched.values(), default=0.0)
         if (
             self._display.first_converging is None
             and left_s >= 1
-            and any(each.watch_left_s and each.name not in self._announced for each in watched)
+            and any(watched[name] for name in watched.keys() - self._announced)
         ):
-            self._announced = {each.name for each in watched}
+            self._announced = set(watched)
             if not self._plan.quiet:
                 self._out.append(Note(f"watching for early crashes for {left_s:.0f} s"))
 
@@ -322,21 +342,25 @@ class StackProgress:
         return tuple(sorted(each.name for each in self.services.values() if each.awaits_promotion))
 
     def list_addresses(self) -> tuple[PublishedAddress, ...]:
-        found = (each.ports for each in self.services.values() if each.state is ServiceState.VERIFIED)
+        found = (each.ports for each in self.services.values() if isinstance(each.state, Verified))
         return tuple(address for ports in found if ports is not None for address in ports.list_addresses())
 
     def list_settings_targets(
         self, has_settings: Callable[[ServiceSpec, ReleasePlan], bool]
     ) -> tuple[SettingsTarget, ...]:
         """Return a running task of each service whose settings can be checked, unless its tasks have failed."""
-        targets = (
-            SettingsTarget(each.service, each.running_task, tuple(each.ports.list_addresses()))
+        states = (
+            each.last_own_state if isinstance(each.last_own_state, Failed) else each.state
             for each in self.services.values()
-            if (each.state is ServiceState.VERIFIED or isinstance(each.failure, PortFailure))
-            and each.service is not None
-            and each.ports is not None
-            and each.running_task is not None
-            and has_settings(each.service.spec, self._plan)
+        )
+        targets = (
+            SettingsTarget(each.version.service, each.version.running_task, tuple(each.checks.ports.list_addresses()))
+            for each in states
+            if (isinstance(each, Verified) or (isinstance(each, Failed) and isinstance(each.failure, PortFailure)))
+            and each.checks is not None
+            and each.checks.ports is not None
+            and each.version.running_task is not None
+            and has_settings(each.version.service.spec, self._plan)
         )
         return tuple(targets)
 
@@ -355,8 +379,8 @@ class StackProgress:
         self.services = {each.name: ServiceRelease(steps[each.name], self._plan, self._out) for each in restored}
         self.errors, self._display = {}, ProgressQueue(self._out)
         for service in restored:
-            self.services[service.name].before = list_previous_results(self._plan, status, service.name)
-            self.services[service.name].start(service, since, is_restored=True)
+            baseline = Baseline(ports=list_previous_results(self._plan, status, service.name))
+            self.services[service.name].start(service, baseline, since, is_restored=True)
         self._display.add(self.services.values())
 
     def judge_restored(self, now: float, snapshot: Snapshot) -> None:
@@ -369,7 +393,7 @@ class StackProgress:
             else:
                 each.observe(now, snapshot, self._describe_others(each, everything))
         self._display.show(now)
-        for each in (each for each in waiting if each.state is ServiceState.RESTORED):
+        for each in (each for each in waiting if isinstance(each.state, Restored)):
             self._out += rollback.describe_restored(self._plan, each.step, snapshot.services[each.name])
 
 
@@ -377,7 +401,7 @@ def _may_be_awaited(other: ServiceRelease, crashing: ServiceRelease) -> bool:
     """Return whether a service that crashes may be waiting for another one, as an application does for its database."""
     if other is crashing or other.step.verb not in {PlanAction.CREATE, PlanAction.UPDATE} or other.has_crashed:
         return False
-    is_alive = other.is_open or other.state is ServiceState.VERIFIED
+    is_alive = other.is_open or isinstance(other.state, Verified)
     if not is_alive or other.step.spec is None or crashing.step.spec is None:
         return False
     progress, spec, own = other.progress, other.step.spec, crashing.step.spec
