@@ -15,11 +15,12 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag, add_repeatable_flag
+from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.source.directory_deploy import check_app_name
 from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
 from swarmbus.features.releases.core.attachments import list_attachments
-from swarmbus.features.releases.workflows.deploying import variable_changes as environment
+from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
@@ -89,7 +90,7 @@ async def _unset_variables(context: Context, flags: argparse.Namespace) -> Comma
     return await _apply_changes(context, flags, dict.fromkeys(flags.names))
 
 
-async def _apply_changes(context: Context, flags: argparse.Namespace, changes: environment.Changes) -> CommandExitCode:
+async def _apply_changes(context: Context, flags: argparse.Namespace, changes: Changes) -> CommandExitCode:
     _check_app_argument(flags.app)
     deployment = create_deployment(context, flags, DeployOptions(name=flags.app), is_app=True)
     if not await environment.change_variables(deployment, flags.app, changes):

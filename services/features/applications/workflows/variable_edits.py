@@ -15,12 +15,13 @@ from collections.abc import Sequence
 import msgspec
 
 from swarmbus.client.client import Client
+from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.data.saved_databases import DISABLE_COPY, select_replaced
 from swarmbus.features.applications.workflows.data.unsaved_databases import print_warning, search_services
 from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.records import PlanAction, ReleaseStep, VariableChanges
-from swarmbus.features.releases.workflows.deploying import variable_changes as environment
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
 from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.variables_record import (
     AppVariables,
@@ -110,9 +111,7 @@ def _list_attached(stored: AppVariables, processes: Sequence[Service]) -> tuple[
     return tuple(AttachedVariable(name=name, origin=origin, is_pending=waits) for name, origin, waits in sorted(found))
 
 
-async def preview_edits(
-    client: Client, app: str, version: str, changes: environment.Changes
-) -> tuple[AppVariables, Preview]:
+async def preview_edits(client: Client, app: str, version: str, changes: Changes) -> tuple[AppVariables, Preview]:
     """Return the stored variables, and the effects of edits. Raises Conflict unless the variables have this version."""
     notes: list[str] = []
     context = Context(client, CallbackReporter(lambda event: notes.append(event.message)))
@@ -161,7 +160,7 @@ async def _check_databases(
     raise error
 
 
-async def save_edits(deployment: Deployment, app: str, version: str, changes: environment.Changes, seen: str) -> None:
+async def save_edits(deployment: Deployment, app: str, version: str, changes: Changes, seen: str) -> None:
     """Store edits, and start their release if they need one. ``seen`` is the version of their preview."""
     assert not deployment.options.stores_copies, "a task could fill this host's disk"
     old, preview = await preview_edits(deployment.context.client, app, version, changes)
