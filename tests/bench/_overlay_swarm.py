@@ -41,7 +41,7 @@ while True:
     if is_well == bool(fault):
         print(time.time(), answers, faults, fault, sep="|", flush=True)
     is_well = not fault
-    select.select([], [], [], 0.002)
+    time.sleep(0.002)
 """
 """A client that reports when responses start and stop, with the counts of successes and failures so far."""
 RESPONSE_TIMEOUT_S = 0.1

@@ -17,7 +17,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import timeit
 from collections.abc import AsyncIterator
@@ -210,7 +209,7 @@ def running(node: SwarmNode, service: str) -> int:
 
 def sleep_for(seconds: float) -> None:
     """Sleep for a measurement period."""
-    threading.Event().wait(seconds)
+    time.sleep(seconds)
 
 
 def wait_running(node: SwarmNode, service: str, tasks: int) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import http.client
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -106,7 +105,7 @@ class System:
 
 
 def pause(duration_s: float) -> None:
-    select.select([], [], [], duration_s)
+    time.sleep(duration_s)
 
 
 def get_image_id(engine: docker.APIClient, name: str) -> str:

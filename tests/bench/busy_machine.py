@@ -12,7 +12,7 @@ import re
 import subprocess
 import sys
 import tempfile
-import threading
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -35,7 +35,7 @@ def main(minutes: float, load: int) -> None:
             stack.callback(other.wait)
             stack.callback(other.kill)
         print(f"{os.cpu_count()} CPUs, {load} busy-looping processes, {minutes:g} minutes", flush=True)
-        threading.Event().wait(minutes * 60)
+        time.sleep(minutes * 60)
         terms = {int(found[1]) for node in nodes for line in node.lines if (found := LED.search(line))}
         print(f"{max(terms) - min(terms)} leader changes; final load average {os.getloadavg()[0]:.0f}")
 

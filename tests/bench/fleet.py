@@ -10,7 +10,6 @@ import argparse
 import re
 import sys
 import tempfile
-import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -61,7 +60,7 @@ def poll(is_done) -> None:
                 return
         except SwarmError as error:
             print(f"  {error}", flush=True)
-        threading.Event().wait(10)
+        time.sleep(10)
     raise TimeoutError("the phase did not finish")
 
 
@@ -144,7 +143,7 @@ def main() -> None:
             poll(lambda: all(count_running(client, each) == len(each) * flags.replicas for each in (ids[-5:], ids)))
             wait_for_routes(client, ids[0])
         with measure("idle", leader):
-            threading.Event().wait(IDLE_S)
+            time.sleep(IDLE_S)
         for name, query in {
             "service ls": lambda: run_swarmctl(leader, ("service", "ls")),
             "why": lambda: run_swarmctl(leader, ("why",)),
@@ -156,9 +155,9 @@ def main() -> None:
         if flags.managers >= 3:
             leader = measure_failover(swarm, leader, flags.nodes, ids)
         fleet.traffic.touch()
-        threading.Event().wait(2 * REPORT_INTERVAL_S)  # The busiest gateways first receive every backend.
+        time.sleep(2 * REPORT_INTERVAL_S)  # The busiest gateways first receive every backend.
         with measure("every gateway reports traffic", leader):
-            threading.Event().wait(IDLE_S)
+            time.sleep(IDLE_S)
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import compileall
 import os
-import select
 import statistics
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -80,7 +80,7 @@ def _start(source: Path, idle_s: float, swarm: Swarm) -> dict[str, float]:
         node.source = source
         figures[f"{name}: ready"] = _started_s(node)
         figures[f"{name}: processor"] = sum(map(_cpu_time_s, _processes(node)))
-    select.select([], [], [], idle_s)
+    time.sleep(idle_s)
     for name, node in swarm.nodes.items():
         figures[f"{name}: MiB"] = weight_mib(node)
     return figures
@@ -145,7 +145,7 @@ def _labelled(value: str, spec: ClusterSpec) -> ClusterSpec:
 
 def _measure_memory(swarm: Swarm) -> None:
     nodes = (swarm.start("n1"), swarm.join("n2"))
-    select.select([], [], [], IDLE_S)
+    time.sleep(IDLE_S)
     for name, node in zip(("manager", "worker"), nodes, strict=True):
         weights = {_process_name(pid): _pss_mib(pid) for pid in _processes(node)}
         parts = ", ".join(f"{process} {mib:.0f}" for process, mib in sorted(weights.items()))
@@ -163,10 +163,10 @@ def _measure_idle_cpu(swarm: Swarm) -> None:
 
 
 def _print_shares(swarm: Swarm, label: str) -> None:
-    select.select([], [], [], IDLE_S)
+    time.sleep(IDLE_S)
     pids = {name: _processes(node) for name, node in swarm.nodes.items()}
     before = {name: sum(map(measure_exact_cpu_time_s, pids[name])) for name in pids}
-    select.select([], [], [], QUIET_S)
+    time.sleep(QUIET_S)
     shares = {name: (sum(map(measure_exact_cpu_time_s, pids[name])) - before[name]) / QUIET_S for name in pids}
     leader = swarm.leader().name
     parts = ", ".join(f"{name}{' leads' if name == leader else ''} {share:.2%}" for name, share in shares.items())

@@ -14,7 +14,6 @@ The agents are minimal (see tests/support/fakes/fake_agents.py). The output is t
 from __future__ import annotations
 
 import os
-import select
 import statistics
 import subprocess
 import sys
@@ -121,7 +120,7 @@ def wait(condition: Callable[[], bool]) -> None:
     end = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < end, "timed out waiting for the condition"
-        select.select([], [], [], POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def drain_managers(client: BlockingClient, managers: int, agents: int) -> None:
@@ -187,7 +186,7 @@ def _wait_for_scale_up(client: BlockingClient, service: ServiceId, tasks: int) -
     started_at = last = time.perf_counter()
     most, longest_stall_s = 0, 0.0
     while most < tasks:
-        select.select([], [], [], POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
         most, before = max(most, _poll_for_response(lambda: client.services.statuses((service,))[0].running)), most
         now = time.perf_counter()
         longest_stall_s = max(longest_stall_s, now - last)
@@ -201,7 +200,7 @@ def _wait_for_removal(client: BlockingClient) -> tuple[float, float]:
     started_at = last = time.perf_counter()
     silent_s, is_over = 0.0, False
     while not is_over:
-        select.select([], [], [], POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
         is_over = _poll_for_response(lambda: (not client.tasks.counts(),))[0]
         now = time.perf_counter()
         silent_s, last = max(silent_s, now - last), now
@@ -219,7 +218,7 @@ def _poll_for_response(query: Callable[[], ResponseT]) -> ResponseT:
         except SwarmError as error:
             print(f"no response: {error}", flush=True)
         assert time.monotonic() < end, "timed out waiting for the condition"
-        select.select([], [], [], POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _lost(client: BlockingClient) -> list[str]:

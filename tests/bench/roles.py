@@ -11,10 +11,10 @@ connections send junk or nothing to the first node's ports.
 from __future__ import annotations
 
 import asyncio
-import select
 import statistics
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -62,7 +62,7 @@ def _time(act: Callable[[], object], is_done: Callable[[], bool]) -> float:
     while not is_done():
         if CLOCK.monotonic() > started_at + TIMEOUT_S:
             raise SystemExit(f"not done within {TIMEOUT_S:g} s")
-        select.select([], [], [], POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
     return CLOCK.monotonic() - started_at
 
 

@@ -10,7 +10,6 @@ import socket
 import statistics
 import subprocess
 import tempfile
-import threading
 import time
 import urllib.request
 from functools import partial
@@ -24,9 +23,9 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
 WAKE_SERVER = """
-import os, select, socket, time
+import os, socket, time
 started_at = time.time()
-select.select([], [], [], float(os.environ["START_S"]))
+time.sleep(float(os.environ["START_S"]))
 server = socket.create_server(("", int(os.environ["PORT"])))
 times = f"{started_at} {time.time()}"
 while True:
@@ -108,7 +107,7 @@ def main() -> None:
         for _ in range(WAKE_ROUNDS):
             with node.client() as client:
                 wait_until(partial(are_all_asleep, client), "all services are asleep")
-            threading.Event().wait(2.0)  # Let the node copy the applications' files for their next tasks.
+            time.sleep(2.0)  # Let the node copy the applications' files for their next tasks.
             rounds.append({case: time_wake(node, f"{case}_web", port) for case, port in ports.items()})
             alone.append({start_s: time_own_startup(start_s) for start_s in {each[0] for each in WAKE_CASES.values()}})
     print("Median ms. Target: at most 150 added to the program's own startup.")

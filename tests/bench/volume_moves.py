@@ -16,11 +16,11 @@ The last result is for a move after many small files are added to the volume.
 from __future__ import annotations
 
 import os
-import select
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -135,7 +135,7 @@ def _throttled_copy(source: str, target: str) -> None:
             target_file.write(data)
             pause_s = target_file.tell() / NETWORK_BYTES_S - (clock.monotonic() - started_at)
             if pause_s > 0:
-                select.select([], [], [], pause_s)
+                time.sleep(pause_s)
 
 
 def main(megabytes: int = 2000, small_files: int = 20_000) -> None:

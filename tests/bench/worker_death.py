@@ -7,7 +7,6 @@ It uses real nodes and tasks, with the default heartbeat of 5 s and with 0.5 s.
 
 from __future__ import annotations
 
-import select
 import statistics
 import sys
 import tempfile
@@ -35,7 +34,7 @@ def seconds_until(condition: Callable[[], object], started_at: float) -> float:
     """Return the seconds since ``started_at`` at which the condition holds."""
     while not condition():
         assert time.perf_counter() - started_at < TIMEOUT_S, "timed out waiting for the condition"
-        select.select([], [], [], POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
     return time.perf_counter() - started_at
 
 
@@ -86,7 +85,7 @@ def main(rounds: int = 3) -> None:
                 config = DispatcherConfig(heartbeat_period_s=period_s)
                 client.clusters.update("default", lambda spec, config=config: replace(spec, dispatcher=config))  # type: ignore[misc]
                 # wait until every agent has sent a heartbeat and received the new period
-                select.select([], [], [], 6.0)
+                time.sleep(6.0)
                 figures = [bench(client, workers[number % WORKERS]) for number in range(rounds)]
                 down, moved, back = (statistics.median(each) for each in zip(*figures, strict=True))
                 spread = f"{min(f[1] for f in figures):.2f}–{max(f[1] for f in figures):.2f}"

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import random
-import select
 import signal
 import socket
 import ssl
@@ -21,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -64,7 +64,7 @@ class HandshakeProber:
         while not self.is_over:
             for site in tuple(self.sites):
                 self._visit(site)
-            select.select([], [], [], PAUSE_S)
+            time.sleep(PAUSE_S)
 
     def _visit(self, site: str) -> None:
         try:
@@ -101,7 +101,7 @@ def kill_leader(swarm: Swarm, visitors: HandshakeProber, site: str, moment_s: fl
             return site in visitors.first or any(site in order.names for order in orders)
 
         wait_until(has_started, f"the certificate for {site} is ordered")
-    select.select([], [], [], moment_s)
+    time.sleep(moment_s)
     leader.was_killed = True
     killed = [pid for pid in processes_of(leader.state_dir) if command_of(pid).rstrip().endswith(KILLED)]
     assert len(killed) == len(KILLED), f"{leader.name} runs {len(killed)} of {KILLED}"

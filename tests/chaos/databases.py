@@ -15,7 +15,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import random
-import select
 import signal
 import statistics
 import subprocess
@@ -248,7 +247,7 @@ def _check_uninterrupted(database: ReplicatedDatabase, since: float, former: Pri
 
 def _sleep(time_s: float) -> None:
     """Let a fault last. This waits for no condition: the duration is part of the fault."""
-    select.select([], [], [], time_s)
+    time.sleep(time_s)
 
 
 def play(database: ReplicatedDatabase, faults: Iterable[Fault], log: Logger) -> None:

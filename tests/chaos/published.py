@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import random
-import select
 import socket
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -125,7 +125,7 @@ def run(directory: Path, minutes: float, pause_s: float, seed: int) -> int:
             until = CLOCK.monotonic() + minutes * 60.0
             while CLOCK.monotonic() < until:
                 load.round(client)
-                select.select([], [], [], pause_s)
+                time.sleep(pause_s)
             lost_workers = len(before - workers(nodes))
         failures = [failure for http_load in loads for failure in http_load.failures]
         odd = sum(count for http_load in loads for page, count in http_load.responses.items() if page != "v1")

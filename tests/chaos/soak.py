@@ -19,10 +19,10 @@ import argparse
 import http.client
 import os
 import random
-import select
 import statistics
 import sys
 import tempfile
+import time
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -193,7 +193,7 @@ def soak(nodes: list[SwarmNode], load: Load, minutes: float, pause_s: float) -> 
                 line.hours.append((now - started_at) / 3600.0)
                 line.bytes.append(size)
         load.round()
-        select.select([], [], [], pause_s)
+        time.sleep(pause_s)
     return lines
 
 
@@ -208,7 +208,7 @@ def remove_all(node: SwarmNode) -> None:
 
 def measure_idle_memory(nodes: list[SwarmNode]) -> dict[str, float]:
     """Return each node's memory use, after it has been idle long enough to release free memory."""
-    select.select([], [], [], 2 * MEMORY_TRIM_INTERVAL_S)
+    time.sleep(2 * MEMORY_TRIM_INTERVAL_S)
     return {node.name: weight_mib(node) for node in nodes}
 
 

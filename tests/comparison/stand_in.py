@@ -22,6 +22,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from contextlib import suppress
 
 READY = "/tmp/ready"
@@ -72,12 +73,12 @@ def is_listening(address: str) -> bool:
 def run_step(step: str, value: str) -> None:
     match step:
         case "sleep":
-            threading.Event().wait(float(value))
+            time.sleep(float(value))
         case "need" | "await":
             while not is_listening(value):
                 if step == "need":
                     sys.exit(f"cannot connect to {value}")
-                threading.Event().wait(1)
+                time.sleep(1)
         case "crash-once":
             if not os.path.exists(value):
                 os.mknod(value)
@@ -103,7 +104,7 @@ def main(service: str, *steps: str) -> None:
     if "exit" not in steps:
         os.mknod(READY)
     while not (test := connect(os.environ["TEST_ADDRESS"])):
-        threading.Event().wait(1)
+        time.sleep(1)
     test.sendall(f"{service} {state['version']}\n".encode())
     if "exit" not in steps:
         threading.Event().wait()

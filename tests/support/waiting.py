@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
@@ -32,7 +31,7 @@ def wait_until(condition: Callable[[], ResultT], description: Description, timeo
     """Poll until the condition returns a true value, and return that value. Fails after the deadline."""
     pauses = _pauses(description, timeout_s, POLL_S, time.monotonic, 10)
     while not (result := condition()):
-        select.select([], [], [], next(pauses))
+        time.sleep(next(pauses))  # sleep: polling interval
     return result
 
 

@@ -17,6 +17,22 @@ FUNCTION_LINES_MAX = 80
 BANNED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|assert True\b|pytest\.skip\(\)|NotImplementedError")
 GRAB_BAGS = {"utils.py", "util.py", "helpers.py", "common.py", "misc.py"}
 VAGUE = re.compile(r"^class \w*(Manager|Helper|Util|Utils|Data)\b\s*[(:]", re.MULTILINE)
+UNEXPLAINED_SLEEP = re.compile(r"time\.sleep\((?!.*# sleep: \w)")
+DISGUISED_SLEEP = re.compile(r"Event\(\)\.wait\((?!\))|select\(\[\], \[\], \[\],")
+POSSIBLY_SPLIT_LITERAL = re.compile(r"\*[(\[]|\| \{")
+WORKAROUND_REMEDY = "use the plain form, with `# fmt: skip` or `# noqa` and a reason if necessary"
+
+
+def find_workarounds(text: str) -> list[str]:
+    """Return the sleeps that the linter can't detect, and the literals that are split to avoid formatting."""
+    found = DISGUISED_SLEEP.findall(text)
+    for node in ast.walk(ast.parse(text)) if POSSIBLY_SPLIT_LITERAL.search(text) else ():
+        match node:
+            case ast.Starred(value=ast.Tuple() | ast.List(), ctx=ast.Load()) | ast.BinOp(
+                ast.Set() | ast.BinOp(_, ast.BitOr(), ast.Set()), ast.BitOr(), ast.Set()
+            ):
+                found.append(ast.unparse(node))
+    return found
 
 
 def python_files(*folders: str) -> list[Path]:
@@ -31,6 +47,7 @@ def test_source_file_is_within_size_limits(path: Path) -> None:
     assert text.count("\n") <= LINES_MAX, "the file is too long: split it"
     assert path.name not in GRAB_BAGS, "give the file a specific noun as its name"
     assert not VAGUE.search(text), "give the class a specific noun as its name"
+    assert not find_workarounds(text), WORKAROUND_REMEDY
     tree = ast.parse(text)
     assert ast.get_docstring(tree), "the module needs a docstring with its purpose and callers"
     for node in ast.walk(tree):
@@ -43,9 +60,24 @@ def test_source_file_is_within_size_limits(path: Path) -> None:
 def test_every_test_file_is_within_size_limit_and_has_no_sleep_calls(path: Path) -> None:
     text = path.read_text()
     assert text.count("\n") <= TEST_LINES_MAX
-    assert path == Path(__file__) or "time.sleep(" not in text, (
-        "wait for a condition with a deadline instead of sleeping"
+    is_load_program = path.parent.name in {"bench", "chaos", "comparison"} and not path.name.startswith("test_")
+    assert is_load_program or not UNEXPLAINED_SLEEP.search(text), (
+        "wait for a condition with a deadline, or explain a pause that simulates something with `# sleep: REASON`"
     )
+    assert path == Path(__file__) or not find_workarounds(text), WORKAROUND_REMEDY
+
+
+@pytest.mark.parametrize(
+    ("code", "count"),
+    [
+        ('run(*("a", b), *["c"])', 2),
+        ('names = base | {"a"} | {"b"}', 1),
+        ("threading.Event().wait(1); select.select([], [], [], 1)", 2),
+        ('run(*(("a",) if b else ()), *["c"] * 2, *(x for x in y)); Event().wait(); base | {"a"}', 0),
+    ],
+)
+def test_formatter_and_linter_workarounds_are_detected(code: str, count: int) -> None:
+    assert len(find_workarounds(code)) == count
 
 
 def test_sources_have_no_unfinished_work_markers() -> None:

@@ -29,7 +29,7 @@ def files(pattern: str) -> list[Path]:
 def deadlines(call: ast.Call) -> Iterator[ast.expr]:
     callee = ast.unparse(call.func)
     name = callee.rpartition(".")[2]
-    if callee == "pytest.mark.timeout" or callee.endswith("Event().wait"):  # scaled by time_limits.py; a pause
+    if callee == "pytest.mark.timeout":  # scaled by time_limits.py
         return
     if "." in callee and name in POSITION_OF_TIMEOUT:
         yield from call.args[POSITION_OF_TIMEOUT[name] :][:1]

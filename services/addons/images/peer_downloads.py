@@ -20,6 +20,7 @@ import json
 import os
 import re
 import threading
+import time
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -219,7 +220,7 @@ class PeerBlobDownloader:
                 raise NotFound(f"no node has image data {digest}: push the image again")
             if now - last_progress_at > STALL_TIMEOUT_S:
                 raise Unavailable(f"timed out waiting for the nodes that have image data {digest}")
-            threading.Event().wait(pause * self._rng.uniform(0.5, 1.0))
+            time.sleep(pause * self._rng.uniform(0.5, 1.0))  # noqa: TID251 - backoff in a download thread
             pause = min(PAUSE_LONGEST_S, pause * 1.5)
 
     def _request_remaining_bytes(self, digest: str, download: BlobDownload, failed_attempts: int) -> bool:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import gc
 import sys
-import threading
+import time
 
 STORE = (2_000, 10, 10_000)
 GATEWAY = (2_000, 10, 20)
@@ -38,4 +38,4 @@ def shorten_thread_switch_interval() -> None:
 
 def let_others_run() -> None:
     """Yield to the event loop. Call this from worker threads."""
-    threading.Event().wait(_PAUSE_S)
+    time.sleep(_PAUSE_S)

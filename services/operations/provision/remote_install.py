@@ -13,7 +13,6 @@ import json
 import os
 import platform
 import re
-import select
 import shutil
 import socket
 import subprocess
@@ -239,7 +238,7 @@ def run_package_command(*command: str) -> subprocess.CompletedProcess[str]:
         if not done.returncode or not retries or not re.search(_PACKAGE_LOCKED, done.stderr + done.stdout):
             return done
         retries -= 1
-        select.select([], [], [], PACKAGE_LOCK_INTERVAL_S)
+        time.sleep(PACKAGE_LOCK_INTERVAL_S)  # noqa: TID251 - polls another process
 
 
 def set_up_sandbox(request: dict[str, Any]) -> dict[str, Any]:
@@ -458,7 +457,7 @@ def wait_ready(program: str, state: Path) -> str:
             return ""
         if not run_and_get_error("systemctl", "is-failed", "--quiet", UNIT):
             break
-        select.select([], [], [], CHECK_INTERVAL_S)
+        time.sleep(CHECK_INTERVAL_S)  # noqa: TID251 - polls another process
     return f"the node is not ready: run `journalctl -u {UNIT}` on the host for details"
 
 

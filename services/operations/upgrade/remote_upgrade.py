@@ -15,7 +15,6 @@ import hashlib
 import json
 import os
 import re
-import select
 import shutil
 import signal
 import subprocess
@@ -494,7 +493,7 @@ def wait_until_ready(node: dict[str, Any], key: str, restart_error: str, has_fai
                     "the node is locked; run `supervisor unlock` on its host and enter the unlock key: "
                     f"{get_last_error_line(done.stderr)}"
                 )
-        select.select([], [], [], CHECK_INTERVAL_S)
+        time.sleep(CHECK_INTERVAL_S)  # noqa: TID251 - polls another process
     return f"the node is not ready; its state is {stage or 'stopped'}"
 
 

@@ -13,6 +13,7 @@ import socket
 import struct
 import subprocess
 import termios
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -266,7 +267,7 @@ def test_exec_output_is_not_lost_when_reader_pauses(node: SwarmNode) -> None:
     assert process.stdout is not None
     read = len(process.stdout.read(1))
     # Pause much longer than the dispatcher waits for a reader before it requests a resend from the agent.
-    select.select([], [], [], 7.0)
+    time.sleep(7.0)  # sleep: simulates a slow reader
     read += len(process.stdout.read())
     process.stdout.close()
     assert process.wait(scaled(WAIT_S)) == 0

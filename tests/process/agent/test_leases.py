@@ -26,7 +26,7 @@ from tests.support.waiting import scaled, wait_until
 pytestmark = [pytest.mark.process, pytest.mark.timeout(400)]
 
 POLLER = """
-import json, os, select, socket
+import json, os, socket, time
 last = None
 while True:
     try:
@@ -39,7 +39,7 @@ while True:
             print(f"holder saw [{last}]", flush=True)
     except (OSError, ValueError):
         pass
-    select.select([], [], [], 0.2)
+    time.sleep(0.2)  # sleep: polling interval
 """
 PYTHON = shutil.which("python3", path="/usr/bin:/usr/local/bin")
 

@@ -33,14 +33,14 @@ while True:
         caller.sendall(b"data")
 """
 CLIENT_SCRIPT = """
-import select, signal, socket
+import signal, socket, time
 said = b""
 while not said:
     try:
         said = socket.create_connection(("db", 6379), 5).recv(9)
     except OSError as error:
         print(error, flush=True)
-        select.select([], [], [], 0.1)
+        time.sleep(0.1)  # sleep: retry delay
 print("the answer is", said.decode(), flush=True)
 signal.pause()
 """

@@ -6,7 +6,6 @@ turns a version into one that crashes, starts slowly, or has a failing migration
 
 import hashlib
 import os
-import select
 import sys
 import time
 from contextlib import closing, suppress
@@ -84,7 +83,7 @@ def work():
             query("update orders set shipped = true where not shipped")
         except (psycopg2.Error, redis.RedisError) as error:
             sys.stderr.write(f"{error}\n")
-        select.select([], [], [], 2)
+        time.sleep(2)  # sleep: paces the worker
 
 
 if __name__ == "__main__":

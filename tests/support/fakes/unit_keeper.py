@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import shlex
 import shutil
 import signal
@@ -110,7 +109,7 @@ def start() -> int:
 def wait(condition: Any) -> None:
     end = time.monotonic() + TIMEOUT_S
     while not condition() and time.monotonic() < end:
-        select.select([], [], [], 0.05)
+        time.sleep(0.05)  # sleep: as systemd waits
 
 
 class Keeper:
@@ -137,7 +136,7 @@ class Keeper:
                 break
             self.restarts += 1
             self.write_state("activating")
-            select.select([], [], [], float(self.unit["RestartSec"]))
+            time.sleep(float(self.unit["RestartSec"]))  # sleep: as systemd waits
         KEEPER.unlink()
 
     def once(self) -> int:

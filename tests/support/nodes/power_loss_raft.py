@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import random
-import select
+import time
 from functools import partial
 from pathlib import Path
 
@@ -44,7 +44,7 @@ class DurabilityTrackingDisk(DurableFileSystem):
 
     def sync(self, descriptor: int) -> None:
         size = os.lseek(descriptor, 0, os.SEEK_CUR)
-        select.select([], [], [], SLOW_S)
+        time.sleep(SLOW_S)  # sleep: simulates a slow disk
         super().sync(descriptor)
         os.pwrite(self._open[descriptor][1], size.to_bytes(_SIZE_BYTES, "big"), 0)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import select
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
@@ -89,7 +89,7 @@ class Website:
             except SwarmError:
                 result = None
             if not result:
-                select.select([], [], [], POLL_S)
+                time.sleep(POLL_S)  # sleep: polling interval
             return result
 
         return wait_until(poll, lambda: f"{description}\n{self.explain()}", timeout_s)

@@ -14,7 +14,6 @@ import contextlib
 import itertools
 import json
 import os
-import select
 import sys
 import threading
 import time
@@ -48,7 +47,7 @@ def insert_rows(writer, count):
                 cursor.execute(INSERT, (entry["row"],))
                 timeline, started_at = cursor.fetchone()
                 record(entry, primary=(int(timeline, 16), float(started_at)))
-                select.select([], [], [], PAUSE_S)
+                time.sleep(PAUSE_S)  # sleep: paces the load
     except psycopg2.Error as error:
         record(entry, error=" ".join(str(error).split())[:200] or type(error).__name__)
 
@@ -64,10 +63,10 @@ def write_through_new_connections():
         if len(threads) < NEW_CONNECTIONS_MAX:
             threads.append(threading.Thread(target=insert_rows, args=(f"{name}-new", 1), daemon=True))
             threads[-1].start()
-        select.select([], [], [], NEW_CONNECTION_PAUSE_S)
+        time.sleep(NEW_CONNECTION_PAUSE_S)  # sleep: paces the load
 
 
 threading.Thread(target=write_through_new_connections, daemon=True).start()
 while True:
     insert_rows(name, sys.maxsize)
-    select.select([], [], [], 2 * PAUSE_S)
+    time.sleep(2 * PAUSE_S)  # sleep: paces the load

@@ -10,11 +10,11 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import signal
 import socket
 import sys
 import threading
+import time
 from pathlib import Path
 
 PORT = 8000
@@ -50,7 +50,7 @@ def main(directory: Path, slot: str) -> None:
             sock.connect(os.environ["SWARMBUS_TASK_SOCKET"])
             sock.sendall(json.dumps({"action": action}).encode() + b"\n")
             sock.recv(1 << 16)
-        select.select([], [], [], RENEWAL_INTERVAL_S)
+        time.sleep(RENEWAL_INTERVAL_S)  # sleep: renewal interval
 
 
 if __name__ == "__main__":

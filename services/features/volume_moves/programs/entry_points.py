@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import sys
-import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -92,7 +92,7 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
                 raise FailedPrecondition(
                     f"cannot move the volume: the destination node closed the connection: {error}"
                 ) from None
-            threading.Event().wait(CHECK_INTERVAL_S)
+            time.sleep(CHECK_INTERVAL_S)  # noqa: TID251 - retry delay
         except TimeoutError:
             raise FailedPrecondition("cannot move the volume: the destination node stopped responding") from None
         else:

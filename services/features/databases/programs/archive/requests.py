@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import select
 import socket
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -44,7 +45,7 @@ def send_request(request: Request) -> str:
         while connection.connect_ex(SOCKET_FILE):
             if clock.monotonic() > deadline:
                 raise Unavailable("the archiver is not running in this task")
-            select.select([], [], [], 0.1)
+            time.sleep(0.1)  # noqa: TID251 - waits for the archiver's socket
         connection.settimeout(_REPLY_TIMEOUT_S)
         line = b""
         with suppress(ConnectionError), connection.makefile("rb") as replies:

@@ -6,7 +6,7 @@ import ctypes
 import os
 import signal
 import subprocess
-import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -65,5 +65,5 @@ def abort_postgres(data: Path) -> None:
             if not signal_postgres(data, number):
                 (data / "postmaster.pid").unlink(missing_ok=True)
                 return
-            threading.Event().wait(START_POLL_INTERVAL_S)
+            time.sleep(START_POLL_INTERVAL_S)  # noqa: TID251 - polls another process
     raise Unavailable(f"failed to stop the PostgreSQL processes that use {data}")

@@ -13,6 +13,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn, assert_never
@@ -92,7 +93,7 @@ def serve_member(lock: int) -> NoReturn:
                 found = _try_clone(task, lock, state)
                 failures = failures + 1 if found else 0
                 warnings = found if failures > _CLONE_ATTEMPTS_WITHOUT_WARNING else []
-                threading.Event().wait(min(_WAIT_INTERVAL_S * failures**2, _CLONE_DELAY_S_MAX))
+                time.sleep(min(_WAIT_INTERVAL_S * failures**2, _CLONE_DELAY_S_MAX))  # noqa: TID251 - backoff
             case Step.CLONE | Step.WAIT:
                 if not was_waiting:
                     log(
@@ -101,10 +102,10 @@ def serve_member(lock: int) -> NoReturn:
                         else "waiting for a primary to clone"
                     )
                 was_waiting, waited_s = True, waited_s + _WAIT_INTERVAL_S if state else 0.0
-                threading.Event().wait(_WAIT_INTERVAL_S)
+                time.sleep(_WAIT_INTERVAL_S)  # noqa: TID251 - polls in a blocking loop
             case Step.WARN:
                 warnings = warnings or _warn_of_retirement(task)
-                threading.Event().wait(_WAIT_INTERVAL_S)
+                time.sleep(_WAIT_INTERVAL_S)  # noqa: TID251 - polls in a blocking loop
             case Step.JOIN:
                 write_marker(task)
             case Step.FILL:
@@ -212,7 +213,7 @@ def _watch(
     deadline, cycle, silent_ticks, is_stopping, is_stalled, is_fenced = 0.0, 0.0, 0, False, False, False
     channel.setblocking(False)
     while patroni.poll() is None:
-        threading.Event().wait(_TICK_S)
+        time.sleep(_TICK_S)  # noqa: TID251 - polls in a blocking loop
         processes.reap_orphans(patroni)
         # In this order, a promotion can't appear to precede the deadline that permits it.
         now, is_writable, silent_ticks = SystemClock().monotonic(), processes.is_writable(task.data), silent_ticks + 1

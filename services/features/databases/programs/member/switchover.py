@@ -6,6 +6,7 @@ import base64
 import http.client
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Final
@@ -88,7 +89,7 @@ def _poll(timeout_s: float) -> Iterator[SharedState]:
     while SystemClock().monotonic() < end:
         if (state := read_state()) is not None:
             yield state
-        threading.Event().wait(_POLL_INTERVAL_S)
+        time.sleep(_POLL_INTERVAL_S)  # noqa: TID251 - polls the member state
 
 
 def _choose_target(task: MemberTask, wanted: int | None) -> tuple[int, int]:

@@ -11,7 +11,7 @@ import os
 import secrets
 import shutil
 import sys
-import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -142,7 +142,7 @@ def _take_snapshot(task: ServerTask) -> Iterator[Path]:
                 _wait_for_background_writes(task)
                 if snapshot.exists():
                     break
-                threading.Event().wait(_SNAPSHOT_CHECK_INTERVAL_S)
+                time.sleep(_SNAPSHOT_CHECK_INTERVAL_S)  # noqa: TID251 - polls Valkey
             else:
                 raise Unavailable(f"database {task.settings.name} failed to write a copy of its data; check its log")
             yield snapshot
@@ -152,7 +152,7 @@ def _take_snapshot(task: ServerTask) -> Iterator[Path]:
 
 def _wait_for_background_writes(task: ServerTask) -> None:
     while "1" in map(_read_info(task).get, ("rdb_bgsave_in_progress", "aof_rewrite_in_progress")):
-        threading.Event().wait(_SNAPSHOT_CHECK_INTERVAL_S)
+        time.sleep(_SNAPSHOT_CHECK_INTERVAL_S)  # noqa: TID251 - polls Valkey
 
 
 def export_valkey(task: ServerTask) -> None:

@@ -13,7 +13,7 @@ import fcntl
 import os
 import shutil
 import tempfile
-import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -39,7 +39,7 @@ def lock_volume(volume: Path, mode: int = fcntl.LOCK_EX) -> int:
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
             return descriptor
-        threading.Event().wait(_LOCK_INTERVAL_S)
+        time.sleep(_LOCK_INTERVAL_S)  # noqa: TID251 - polls the lock
     os.close(descriptor)
     raise Unavailable(f"another server is still using the volume at {volume}; stop that server first")
 
