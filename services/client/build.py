@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.networking.ingress import to_stored_label_key
 from swarmbus.kit.model.specs import (
     Annotations,

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
+from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
-from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import LocalVolume, Node
-from swarmbus.kit.model.status.volume_availability import describe_unavailability
+from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.status.volume_availability import (
+    Nodes,
+    describe_unavailability,
+    get_node_display_name,
+    get_volume_node_name,
+)
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.time_format import format_size, format_time_ago
 from swarmbus.operations.context import Context
-
-Nodes = Mapping[NodeId, Node]
 
 
 async def get_pinned_volume_key(context: Context, name: str) -> VolumeKey:
@@ -43,15 +44,6 @@ async def find_pinned_copy(context: Context, key: VolumeKey) -> LocalVolume | No
     return next((each.volume for each in await list_volume_copies(context, key) if each.volume.kept), None)
 
 
-def get_volume_node_name(volume: LocalVolume, nodes: Nodes) -> str:
-    return get_node_display_name(volume.node_id, nodes)
-
-
-def get_node_display_name(node_id: NodeId, nodes: Nodes) -> str:
-    node = nodes.get(node_id)
-    return node_id if node is None else node.name or node.id
-
-
 def format_unavailable_suffix(volume: LocalVolume, nodes: Nodes) -> str:
     """Return the reason that a volume is unavailable, as a suffix for its node's name."""
     return f" ({reason})" if (reason := describe_unavailability(volume, nodes)) else ""
@@ -71,3 +63,8 @@ def format_removal_prompt(entry: LocalVolumeEntry, nodes: Nodes, now: float) -> 
         details += [f"used by {', '.join(entry.used_by)}"]
     suffix = f" ({', '.join(details)})" if details else ""
     return f"Remove {held.name} from {get_volume_node_name(entry.volume, nodes)}{suffix}? This cannot be undone [y/N] "
+
+
+async def list_local_volumes(client: Client) -> tuple[LocalVolume, ...]:
+    """Return the cluster's local volumes."""
+    return tuple(each.volume for each in await client.volumes.list_local())

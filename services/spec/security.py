@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.specs import Privileges
 
 KNOWN = "valid options are no-new-privileges, seccomp, apparmor, and label"

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.value_parsing import NUMBER_MAX, format_duration, format_size
 from swarmbus.spec.json import JsonObjectReader, seconds_to_nanoseconds
 

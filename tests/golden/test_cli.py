@@ -25,7 +25,7 @@ from swarmbus.cli.formatting.tables import (
 )
 from swarmbus.cli.subcommands import extension, resource
 from swarmbus.cli.swarmctl import main
-from swarmbus.client.convergence import Progress, SlotProgress, Stage
+from swarmbus.kit.convergence.tracker import Progress, SlotProgress, Stage
 from swarmbus.kit.messages.control import ServiceStatus, TaskReply
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ClusterId, ExtensionId, NodeId, ResourceId, ServiceId, TaskId, build_spec_version_id

@@ -14,12 +14,12 @@ from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseS
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import AlreadyExists, ResourceExhausted, Unimplemented
 from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.stacks import list_stack_services
 from tests.sim.scaling_workload import with_new_version
 from tests.sim.world import World
 

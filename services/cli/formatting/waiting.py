@@ -11,9 +11,9 @@ from swarmbus.cli.formatting.progress import create_progress_display
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.client import parsing
-from swarmbus.client.waiting import describe_interrupted_wait
+from swarmbus.kit.convergence.verdicts import describe_interrupted_wait
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.progress import Stage
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion

@@ -25,10 +25,10 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.cli.subcommands.cluster_flags import add_setting_flags, apply_setting_flags, get_setting_flag_values
-from swarmbus.client import parsing
 from swarmbus.client.clusters import DEFAULT
 from swarmbus.client.external_ca import FORM, read_external_ca
 from swarmbus.kit.errors import PermissionDenied
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.validation.validate import validate_cluster_spec

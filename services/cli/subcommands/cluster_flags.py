@@ -13,7 +13,7 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     add_hidden_flag_alias,
 )
-from swarmbus.client import parsing as text
+from swarmbus.kit.model import parsing as text
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.spec.error_collector import ErrorCollector
 

@@ -10,7 +10,7 @@ from swarmbus.cli.formatting.filters import list_name_suffixes
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, add_hidden_flag_alias, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import Annotations, DriverConfig
 from swarmbus.kit.model.storage.volumes import (

@@ -19,7 +19,7 @@ from swarmbus.cli.formatting.tables import truncate_id
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_inspect_flags
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import Config, Extension, Network, Resource, Secret, Volume
 from swarmbus.kit.model.syntax.time_format import format_time_ago
 from swarmbus.spec.error_collector import ErrorCollector

@@ -12,8 +12,8 @@ from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_repeatable_flag
-from swarmbus.client import parsing
 from swarmbus.client.watch import ObjectChange
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import NodeId, ServiceId, format_actor
 from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.status.node_status_messages import format_node_state

@@ -12,9 +12,9 @@ from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMo
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
-from swarmbus.client import parsing
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model import parsing
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.checking_parser import find_unset_variables
 

@@ -11,8 +11,8 @@ from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_no_trunc_flag
-from swarmbus.client import parsing
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import NodeId, format_actor
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.status.display_text import format_status_message

@@ -16,11 +16,12 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
-from swarmbus.client import parsing
-from swarmbus.client.network_attachments import Attached, attached
+from swarmbus.client.network_attachments import attached
 from swarmbus.kit.errors import NotFound
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.network_drivers import get_network_warnings
+from swarmbus.kit.model.networking.network_members import Attached
 from swarmbus.kit.model.networking.network_rules import BRIDGE, INGRESS
 from swarmbus.kit.model.networking.subnets import contains_address, subnets_overlap
 from swarmbus.kit.model.objects import Network

@@ -14,8 +14,8 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag
-from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument, NotFound
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.quotas import RESOURCES, QuotaLimits, QuotaStatus, format_amount
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.spec.error_collector import ErrorCollector

@@ -17,8 +17,8 @@ from swarmbus.cli.framework.parser import (
     add_hidden_flag_alias,
     add_json_flag,
 )
-from swarmbus.client import parsing
 from swarmbus.kit.messages.rebalance import Move, RebalanceReply
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState

@@ -356,7 +356,7 @@ def _add_logs_arguments(parser: CommandParser) -> None:
 
 async def _show_service_logs(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting.log_view import TaskLogPrinter, sort_by_time  # noqa: PLC0415 - loaded only to read logs
-    from swarmbus.client import parsing  # noqa: PLC0415 - slow to import
+    from swarmbus.kit.model import parsing  # noqa: PLC0415 - slow to import
 
     if not flags.refs and not flags.node:
         raise UsageError("no log source was specified", "specify a service, a task, or --node NODE")

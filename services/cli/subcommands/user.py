@@ -20,9 +20,9 @@ from swarmbus.cli.framework.parser import (
     add_json_flag,
     add_repeatable_flag,
 )
-from swarmbus.client import parsing
 from swarmbus.client.credential import Credential, describe_permissions, encode_credential, save_credential
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, UserRole
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.operations.context import fetch_cluster_time

@@ -33,8 +33,9 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.objects import Volume
+from swarmbus.kit.model.status.volume_availability import Nodes, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
-from swarmbus.operations.local_volumes import Nodes, format_removal_prompt, get_volume_node_name
+from swarmbus.operations.local_volumes import format_removal_prompt
 
 
 def _add_list_arguments(parser: CommandParser) -> None:

@@ -6,11 +6,11 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from swarmbus.client import parsing
 from swarmbus.features.databases.core.declarations import NOUN, DeclaredDatabase, parse_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
 from swarmbus.features.databases.records import Engine, RemoteBackup
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.workloads.constraints import parse_constraint
 from swarmbus.spec.stack import scalars
 from swarmbus.spec.stack.stack_part import ServiceProvider, StackPart

@@ -12,7 +12,7 @@ import argparse
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.syntax.flatten import to_json_value

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.networking.ingress import to_stored_label_key
 from swarmbus.kit.model.specs import (
     ContainerSpec,

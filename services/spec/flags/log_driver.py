@@ -6,7 +6,7 @@ import argparse
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.specs import DriverConfig
 from swarmbus.spec.error_collector import ErrorCollector
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.specs import (
     HealthCheck,
     Privileges,

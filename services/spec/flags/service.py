@@ -10,8 +10,8 @@ import argparse
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
 from swarmbus.client.random_name import ENTROPY_BYTES, random_name
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,

@@ -12,9 +12,8 @@ from collections.abc import Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
 from swarmbus.client.client import Client
-from swarmbus.kit.model import specs
+from swarmbus.kit.model import parsing, specs
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
 from swarmbus.kit.model.states import DependencyCondition, Overlap

@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Mapping
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.spec.error_collector import Parse, ValueT
 from swarmbus.spec.stack.yaml_nodes import YamlElement
 from swarmbus.spec.value_types import parse_bool

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax import scaling_syntax

@@ -13,9 +13,9 @@ import bcrypt
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client.parsing import port as parse_port
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.states import Protocol
 from tests.process.data_plane.test_http_ports import http_tasks, send_raw
 from tests.support.hosts.ports import free_port

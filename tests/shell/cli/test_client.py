@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmbus import service_spec
 from swarmbus.client.client import Client
 from swarmbus.client.connection import RetryBudget, SocketUnavailable, WithoutLeader
-from swarmbus.client.convergence import Progress, Stage
+from swarmbus.kit.convergence.tracker import Progress, Stage
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,

@@ -20,8 +20,8 @@ from swarmbus.cli.subcommands.drain_wait import FAILURES_MAX, NodeDrainTracker
 from swarmbus.cli.subcommands.node import _drain_nodes
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
-from swarmbus.client.convergence import Stage
 from swarmbus.client.waiting import watch_progress
+from swarmbus.kit.convergence.tracker import Stage
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, Internal, Unavailable
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.logs import LogBatch, LogLine

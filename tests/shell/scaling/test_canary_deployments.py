@@ -11,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import CanaryStep, Client, DeployFailed, FailedPrecondition, deploy_stack
-from swarmbus.client.convergence import Progress, Stage
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.core.rollout.responses import HttpResult
@@ -22,6 +21,7 @@ from swarmbus.features.releases.workflows.rollout.observer import DeploymentObse
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.kit.convergence.tracker import Progress, Stage
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.security.users import UserRole

@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import Autoscale, CanaryStep, Client, FailedPrecondition, InvalidArgument, QuotaLimits, ScaleTarget
-from swarmbus.client.convergence import Convergence, Progress, Stage
 from swarmbus.dispatcher.core.control.services import update_service
+from swarmbus.kit.convergence.tracker import Convergence, Progress, Stage
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
 from swarmbus.kit.model.specs import (

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.planning.plan import diff_specs
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import Annotations, ConfigReference, SecretReference, ServiceSpec
 from swarmbus.kit.model.workloads.spec_equivalence import with_default_timings
+from swarmbus.spec.field_differences import diff_specs
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.network_drivers import select_network_drivers

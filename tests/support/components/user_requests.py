@@ -13,7 +13,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from swarmbus.client.parsing import port as parse_port
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.control import ControlApi
@@ -33,6 +32,7 @@ from swarmbus.kit.messages.exec import ExecOutput, OpenExec
 from swarmbus.kit.messages.method import MANAGER, Call
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.objects import Cluster, Object, Resource, Service, Task
+from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.security.users import User, UserRole, encode_user_resource
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, EndpointSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL

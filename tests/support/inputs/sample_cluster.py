@@ -16,11 +16,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from swarmbus import service_spec
-from swarmbus.client import parsing as text
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage, TaskUsage
 from swarmbus.kit.messages.metrics_history import MetricsPoint, ServiceMetrics
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
+from swarmbus.kit.model import parsing as text
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     EngineDescription,

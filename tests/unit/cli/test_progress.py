@@ -6,7 +6,7 @@ import io
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.formatting.progress import PlainTextDisplay
-from swarmbus.client.convergence import Progress, SlotProgress, Stage
+from swarmbus.kit.convergence.tracker import Progress, SlotProgress, Stage
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.states import TaskState
 

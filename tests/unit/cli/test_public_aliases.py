@@ -19,13 +19,14 @@ from swarmbus.cli.doctor.findings import DiagnosticFinding
 from swarmbus.cli.framework.command_registry import build_command_parser, list_command_groups
 from swarmbus.cli.framework.completion import _find_candidates
 from swarmbus.cli.supervisor import build_argument_parser
-from swarmbus.client import connection, parsing
+from swarmbus.client import connection
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.alerts.records import Alert
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages import diagnosis
 from swarmbus.kit.messages.diagnosis import PlacementFailure
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem, VolumeProblems
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.networking.ingress import apply_labels_to_port
 from swarmbus.kit.model.status import issues
 from swarmbus.kit.model.status.issues import Issue

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, Mount, PortConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, MountType, Protocol, PublishMode
 from swarmbus.kit.model.syntax.time_format import format_age, format_duration, format_size, format_timestamp

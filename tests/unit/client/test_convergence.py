@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from swarmbus import service_spec
 from swarmbus.cli.formatting.progress import format_overall_progress
-from swarmbus.client.convergence import Convergence, Stage
 from swarmbus.client.waiting import StabilityCheck
+from swarmbus.kit.convergence.tracker import Convergence, Stage
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import JobStatus, Meta, Service, SpecVersion, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.specs import (

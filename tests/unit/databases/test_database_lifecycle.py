@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client.parsing import port as parse_port
 from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.services import create_service, update_service
@@ -34,6 +33,7 @@ from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import NodeStatus, Secret, Service, Task
+from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState

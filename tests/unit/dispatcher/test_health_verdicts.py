@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client.convergence import Convergence, Stage
-from swarmbus.client.waiting import _confirm_convergence, _diagnose_stall
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.services import find_service_issues
+from swarmbus.kit.convergence.tracker import Convergence, Stage
+from swarmbus.kit.convergence.verdicts import _confirm_convergence, _diagnose_stall
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.model.objects import NodeStatus

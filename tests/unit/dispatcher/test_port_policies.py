@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client.parsing import port as parse_port
 from swarmbus.dispatcher.core.control.deployments import check_deployment
 from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.secrets_configs import (
@@ -38,6 +37,7 @@ from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_policies import parse_htpasswd
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
 from swarmbus.kit.model.objects import Config, Endpoint, Node, Object, Secret, Service
+from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (

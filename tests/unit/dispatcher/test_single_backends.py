@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
 from swarmbus.dispatcher.core.tasks.lifecycle import stop_task
 from swarmbus.gateway.core.traefik import list_discoverable_backends
 from swarmbus.kit.messages.overlay import OverlayTable
 from swarmbus.kit.messages.routes import Route
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import (

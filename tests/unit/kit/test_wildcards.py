@@ -16,10 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import swarmbus
-from swarmbus.client.parsing import pair
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.parsing import pair
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ContainerSpec, Mount, TaskSpec
 from swarmbus.kit.model.states import MountType

@@ -18,8 +18,8 @@ from swarmbus.cli.framework.parser import (
     add_json_flag,
     add_repeatable_flag,
 )
-from swarmbus.client import parsing
 from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.status.issues import ISSUE_KINDS
 from swarmbus.kit.model.syntax.time_format import format_age, format_duration, format_time_ago
 from swarmbus.kit.runtime.text_files import read_input_line

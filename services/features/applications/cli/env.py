@@ -21,7 +21,6 @@ from swarmbus.features.releases.cli.deploy_command import create_deployment, rep
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
 from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.kit.errors import InvalidArgument, NotFound
@@ -29,6 +28,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_literal_env_file

@@ -21,7 +21,6 @@ from swarmbus.features.releases.workflows.deploying.variable_changes import (
     plan_variable_steps,
     release_changes,
 )
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
@@ -43,6 +42,7 @@ from swarmbus.kit.model.workloads.app_variables import (
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
 """The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""

@@ -15,13 +15,12 @@ from msgspec.structs import replace
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.applications.core.one_off_spec import IDLE_COMMAND, build_one_off_command, build_one_off_spec
 from swarmbus.features.applications.detection.procfile import WEB
-from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Stage
@@ -30,8 +29,10 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S
 from swarmbus.kit.runtime.ids import SystemIds
-from swarmbus.operations.admin_only import HOST_ACCESS_ONLY, fetch_admin_only
+from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.stacks import list_stack_services
 
 PROGRESS_DELAY_S: Final = 3.0
 """If the task takes longer than this to start, the reason is reported."""

@@ -22,7 +22,6 @@ from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.records import PlanAction, ReleaseStep, VariableChanges
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.variables_record import (
     AppVariables,
     add_variables,
@@ -38,6 +37,7 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.stacks import list_stack_services
 
 
 class Variable(Value, frozen=True, kw_only=True):

@@ -10,10 +10,10 @@ from typing import Final
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError
-from swarmbus.client import parsing
 from swarmbus.features.dashboard_access.core.service import HTTPS_PORT, Site, parse_host
 from swarmbus.features.dashboard_access.workflows.publish import publish_dashboard, require_admin, unpublish_dashboard
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.cluster_specs import AcmeConfig
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.runtime.text_files import read_input_line

@@ -21,7 +21,6 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.cli.subcommands.exec import get_command_exit_code, parse_command_env
-from swarmbus.client import parsing
 from swarmbus.features.databases.cli import attach, engines, output, recipe, recovery, task
 from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.records import HISTORY_DAYS, Database
@@ -31,6 +30,7 @@ from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.status import fetch_statuses
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.value_parsing import parse_size_bytes
 from swarmbus.operations.context import fetch_cluster_time
 

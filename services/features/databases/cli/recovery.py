@@ -16,10 +16,10 @@ from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
-from swarmbus.client import parsing
 from swarmbus.features.databases.records import Engine, RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.runtime.files import sync_directory
 

@@ -19,11 +19,9 @@ from swarmbus.features.releases.core.attachments import Attachment, AttachmentRe
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.variable_changes import release_changes
-from swarmbus.features.releases.workflows.previews.ttl import list_stack_expiries
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, check_stack_name
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
@@ -38,6 +36,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import check_stack_name, list_stack_expiries, list_stack_services
 
 
 class Target(NamedTuple):

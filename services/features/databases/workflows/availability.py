@@ -28,8 +28,8 @@ from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
 from swarmbus.kit.errors import Conflict, FailedPrecondition
 from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import get_node_display_name
 
 FIRST_SLOT: Final = 1
 HAND_OVER_WAIT_S: Final = 120.0

@@ -20,7 +20,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.client.waiting import build_timeout_error, build_wait_error
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
@@ -46,6 +45,7 @@ from swarmbus.features.databases.task_contract import (
     Program,
 )
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, keeps_newer_runtime
+from swarmbus.kit.convergence.verdicts import build_timeout_error, build_wait_error
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,

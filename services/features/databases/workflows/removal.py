@@ -32,10 +32,11 @@ from swarmbus.kit.model.objects import Network, Secret, Service
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import get_node_display_name, list_volume_copies
+from swarmbus.operations.local_volumes import list_volume_copies
 
 RELEASE_WAIT_S: Final = 30.0
 """The time that stopped tasks get to release a volume or a network."""

@@ -41,7 +41,6 @@ from swarmbus.features.databases.workflows.runtimes import (
 from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.planning.providers import ProviderPlan, StackState
-from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.ids import NetworkId, SecretId
@@ -58,6 +57,7 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

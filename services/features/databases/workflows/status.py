@@ -34,10 +34,10 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
-from swarmbus.operations.local_volumes import get_node_display_name
 
 
 class DatabaseState(StrEnum):

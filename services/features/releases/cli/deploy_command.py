@@ -17,7 +17,6 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import is_isolated_from_host
-from swarmbus.client.parsing import parse_duration_s
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
@@ -39,14 +38,15 @@ from swarmbus.features.releases.workflows.planning.plan import (
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
 from swarmbus.kit.errors import (
     SwarmError,
 )
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.model.parsing import parse_duration_s
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

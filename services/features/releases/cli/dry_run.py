@@ -17,7 +17,6 @@ from itertools import count
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.client.convergence import Convergence
 from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.networks import create_network, remove_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
@@ -39,7 +38,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
     plan_services,
     resolve_service_references,
 )
-from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
+from swarmbus.kit.convergence.tracker import Convergence
 from swarmbus.kit.errors import ResourceExhausted, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
@@ -60,6 +59,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep

@@ -18,7 +18,6 @@ from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import (
     SIGNS,
     DeploymentPlan,
-    FieldDifference,
     ServiceStep,
     TaskImpact,
     describe_scaling_effects,
@@ -28,6 +27,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
     manual_change_lines,
 )
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.spec.field_differences import FieldDifference
 
 BYTES_MAX: Final = 30_000
 """The size limit for each of the comment's two code blocks. GitHub limits comments to 65,536 characters."""

@@ -30,16 +30,10 @@ from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
 from swarmbus.features.releases.workflows.deploying.retained_variables import prepare_removal, remove_other_variables
-from swarmbus.features.releases.workflows.planning.apply import (
-    fetch_networks_by_name,
-    filter_keys_by_stack,
-    list_secrets_and_configs,
-    select_current_versions,
-)
+from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
-from swarmbus.features.releases.workflows.previews.ttl import list_stack_expiries, record_expiry
+from swarmbus.features.releases.workflows.previews.ttl import record_expiry
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
@@ -63,6 +57,12 @@ from swarmbus.kit.model.workloads.app_variables import is_record_name
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, expiry_record_name
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.operations.context import fetch_cluster_time
+from swarmbus.operations.stacks import (
+    list_secrets_and_configs,
+    list_stack_expiries,
+    list_stack_services,
+    select_current_versions,
+)
 from swarmbus.spec.stack.file import render_merged_stack_file
 from swarmbus.spec.stack.network_changes import list_stack_network_names as networks_of_stack
 from swarmbus.spec.stack.networks import NOUN as NETWORK

@@ -20,7 +20,6 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources, report_rejection
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
@@ -35,6 +34,7 @@ from swarmbus.kit.model.syntax.value_parsing import format_duration
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
+from swarmbus.operations.stacks import list_stack_services
 
 StrPath = str | os.PathLike[str]
 AS_BEFORE = "as-before"

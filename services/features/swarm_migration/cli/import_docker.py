@@ -14,7 +14,6 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
-from swarmbus.client.parsing import parse_duration_s
 from swarmbus.features.releases.workflows.stack.options import parse_check_path
 from swarmbus.features.swarm_migration.cli.output import ImportPrinter
 from swarmbus.features.swarm_migration.core.firewalls import ALLOW_FLAG
@@ -26,6 +25,7 @@ from swarmbus.features.swarm_migration.workflows.clusters import OwnSocket
 from swarmbus.features.swarm_migration.workflows.reporting import Outcome
 from swarmbus.features.swarm_migration.workflows.source import DOCKER_SOCKET, UNIX, DockerSwarm
 from swarmbus.features.swarm_migration.workflows.stack_move import MoveOptions, StackMove
+from swarmbus.kit.model.parsing import parse_duration_s
 
 
 def _add_arguments(parser: CommandParser) -> None:

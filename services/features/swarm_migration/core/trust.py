@@ -11,9 +11,9 @@ from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_specs import Ids
 from swarmbus.features.swarm_migration.core.steps import ImportStep, Kind, Obstacle
 from swarmbus.kit.errors import Conflict
+from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.operations.admin_only import AdminOnly
 
 TRUST_FLAG: Final = "--trust-existing"
 

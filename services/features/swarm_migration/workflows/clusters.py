@@ -6,7 +6,6 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs, select_current_versions
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.import_plan import find_dependencies
@@ -19,6 +18,7 @@ from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_secrets_and_configs, select_current_versions
 
 
 class OwnSocket(Exception):

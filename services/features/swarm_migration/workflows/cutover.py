@@ -30,7 +30,6 @@ from swarmbus.features.releases.records import (
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_exit
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.swarm_migration.core import responses, standby
 from swarmbus.features.swarm_migration.core.data_locations import list_written
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
@@ -68,6 +67,7 @@ from swarmbus.kit.model.workloads.constraints import has_returned, is_on_standby
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 POLL_S: Final = 0.25
 WAIT_S: Final = 300.0

@@ -18,8 +18,6 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     is_same_deployment,
 )
-from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.swarm_migration.core import changes, firewalls, images, migration_plan, trust
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.docker_specs import Ids
@@ -44,6 +42,7 @@ from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
 from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services
 from swarmbus.spec.registry import add_registry_auth
 
 RECORD_TIMEOUT_S: Final = 30.0

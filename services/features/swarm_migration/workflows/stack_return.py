@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs
 from swarmbus.features.swarm_migration.core import changes, return_plan
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.standby import list_old_services
@@ -14,6 +13,7 @@ from swarmbus.features.swarm_migration.workflows.cutover import Cutover
 from swarmbus.features.swarm_migration.workflows.reporting import Outcome, VerificationFailed
 from swarmbus.features.swarm_migration.workflows.stack_move import MovePlan, StackMove
 from swarmbus.kit.model.objects import Config, Secret
+from swarmbus.operations.stacks import list_secrets_and_configs
 
 
 async def plan_return(move: StackMove) -> MovePlan:

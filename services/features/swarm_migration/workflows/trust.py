@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs, select_current_versions
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import ImportStep, Kind
@@ -13,6 +12,7 @@ from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_secrets_and_configs, select_current_versions
 
 
 async def reject_untrusted(

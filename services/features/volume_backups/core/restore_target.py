@@ -14,16 +14,17 @@ from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.status.volume_availability import find_available_copy, is_restarting
+from swarmbus.kit.model.status.volume_availability import (
+    Nodes,
+    find_available_copy,
+    get_volume_node_name,
+    is_restarting,
+)
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     get_volume_key,
 )
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
-from swarmbus.operations.local_volumes import (
-    Nodes,
-    get_volume_node_name,
-)
 
 
 class RestoreTarget(NamedTuple):

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
 from swarmbus.client.client import Client
 from swarmbus.features.volume_backups.spec.destinations import parse_destination, parse_retention
 from swarmbus.features.volume_backups.spec.options import (
@@ -24,6 +23,7 @@ from swarmbus.features.volume_backups.workflows.jobs import (
 )
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.volumes import VolumeProblem
+from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress

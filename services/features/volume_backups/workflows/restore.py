@@ -43,6 +43,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
+from swarmbus.kit.model.status.volume_availability import Nodes, get_node_display_name, get_volume_node_name
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import (
     DOCKER,
@@ -58,14 +59,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.operations import system_services
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
-from swarmbus.operations.local_volumes import (
-    Nodes,
-    find_pinned_copy,
-    format_unavailable_suffix,
-    get_node_display_name,
-    get_volume_node_name,
-    list_volume_copies,
-)
+from swarmbus.operations.local_volumes import find_pinned_copy, format_unavailable_suffix, list_volume_copies
 from swarmbus.spec.error_collector import ErrorCollector
 
 VOLUME_WAIT_S = 60.0

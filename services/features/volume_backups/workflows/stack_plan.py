@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.planning.plan import diff_specs
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, KEY
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.spec.options import BackupOptions
@@ -21,6 +20,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volum
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.operations import system_services
 from swarmbus.operations.context import Context
+from swarmbus.spec.field_differences import diff_specs
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 

@@ -245,3 +245,8 @@ def get_issue_rank(issue: Issue) -> tuple[int, bool]:
 
 
 add_old_module_names(__name__, Need="Issue")
+
+
+def describe_finding(finding: Issue) -> str:
+    reasons = "; ".join(rejection.reason for rejection in finding.refusals)
+    return finding.waits_for + (f" ({reasons})" if reasons else "")

@@ -9,6 +9,8 @@ from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.node_status_messages import expected_by
 
+Nodes = Mapping[NodeId, Node]
+
 
 def describe_unavailability(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> str:
     """Return a short reason that tasks can't use a copy now, or an empty string if they can."""
@@ -38,3 +40,12 @@ def is_restarting(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> bool:
     """Return whether a copy's node has announced a restart, after which tasks can use the copy."""
     node = None if volume.missing else nodes.get(volume.node_id)
     return node is not None and node.spec.availability is not Availability.DRAIN and expected_by(node) > 0
+
+
+def get_volume_node_name(volume: LocalVolume, nodes: Nodes) -> str:
+    return get_node_display_name(volume.node_id, nodes)
+
+
+def get_node_display_name(node_id: NodeId, nodes: Nodes) -> str:
+    node = nodes.get(node_id)
+    return node_id if node is None else node.name or node.id

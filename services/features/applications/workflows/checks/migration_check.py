@@ -9,11 +9,11 @@ from swarmbus.features.applications.core.log_errors import has_failed_migration
 from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_log_hints
 from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 _SEARCHED_LINES: Final = 1000
 

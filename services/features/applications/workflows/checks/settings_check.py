@@ -18,13 +18,13 @@ from swarmbus.features.applications.workflows.checks.error_pages import fetch_de
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.ports import can_request
 from swarmbus.features.releases.records import HintScope, SettingsReport
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.states import LogStream, MountType
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, list_persistent_paths
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 TIMEOUT_S: Final = 60.0
 _PAGE_TIMEOUT_S: Final = 10.0

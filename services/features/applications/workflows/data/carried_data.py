@@ -33,7 +33,6 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import (
     search_services,
 )
 from swarmbus.features.applications.workflows.one_off import open_one_off_task, plan_one_off_task
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
 from swarmbus.kit.model.ids import TaskId
@@ -44,6 +43,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 
 ATTEMPTS_MAX: Final = 3

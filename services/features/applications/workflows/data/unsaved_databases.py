@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, SEARCH_DATABASES_COMMAND
 from swarmbus.kit.model.objects import Service, Task
@@ -27,6 +26,7 @@ from swarmbus.kit.model.workloads.persistent_paths import (
 )
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 SEARCH_TIMEOUT_S: Final = 10.0
 SEARCHED_TASKS_MAX: Final = 8

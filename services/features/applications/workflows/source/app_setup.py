@@ -50,7 +50,6 @@ from swarmbus.features.releases.workflows.planning.confinement import check_node
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.providers import StackState, fetch_stack_state, load_setup_provider
 from swarmbus.features.releases.workflows.previews.ttl import record_expiry, with_expiry
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.features.releases.workflows.stack.generated_secrets import SECRET_BYTES
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
@@ -60,6 +59,7 @@ from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

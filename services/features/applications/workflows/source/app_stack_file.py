@@ -31,7 +31,6 @@ from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.planning.confinement import confine_native_processes
 from swarmbus.features.releases.workflows.planning.providers import list_attached_variables
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.generated_secrets import select_trusted_specs
 from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables, with_used_variables
 from swarmbus.features.releases.workflows.stack.versions import (
@@ -49,6 +48,7 @@ from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES, R
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -44,13 +44,7 @@ from swarmbus.features.releases.workflows.planning.build import Programs
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollback.rollback_target import guess_stack_name, report_rejection
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
-from swarmbus.features.releases.workflows.stack.options import (
-    DeployOptions,
-    check_stack_name,
-    load_stack,
-    read_stack_file,
-)
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 from swarmbus.features.releases.workflows.stack.versions import (
     PROGRAM,
 )
@@ -64,6 +58,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.stacks import check_stack_name, list_stack_services
 from swarmbus.spec.stack.file import StackFile
 
 _LISTED_MAX: Final = 5

@@ -14,7 +14,6 @@ from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.applications.workflows.source.manifest_adoption import has_only_failed
 from swarmbus.features.releases.core.chosen_port import find_site, with_chosen_port
 from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
-from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
 from swarmbus.features.releases.workflows.stack.generated_secrets import retain_generated_secrets
 from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
@@ -29,6 +28,7 @@ from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volum
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.reachability import find_public_hosts
 from swarmbus.spec.stack.file import StackFile
 

@@ -7,16 +7,11 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.planning.plan import (
-    IMAGE,
-    SIGNS,
-    VERIFY_FIELD_PREFIX,
-    DeploymentPlan,
-    FieldDifference,
-)
+from swarmbus.features.releases.workflows.planning.plan import IMAGE, SIGNS, VERIFY_FIELD_PREFIX, DeploymentPlan
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.spec.field_differences import FieldDifference
 
 _PORT: Final = re.compile(r"\$\{?PORT\b")
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "fish", "ksh", "zsh"})

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from swarmbus.client.convergence import ATTEMPTS_MAX
 from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
+from swarmbus.kit.convergence.tracker import ATTEMPTS_MAX
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import ServiceSpec

@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.client.waiting import describe_interrupted_wait
 from swarmbus.features.releases.core.rollout.events import Action, SetInterruptText, ShowProgress
 from swarmbus.features.releases.core.rollout.service import ServiceRelease
+from swarmbus.kit.convergence.verdicts import describe_interrupted_wait
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, Stage
 

@@ -39,6 +39,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verifying,
 )
 from swarmbus.features.releases.core.rollout.stack import StackProgress
+from swarmbus.features.releases.core.steps import PROGRESS_VERBS
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleaseError,
@@ -48,7 +49,6 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     concurrent_change_error,
 )
-from swarmbus.features.releases.workflows.rollout.steps import PROGRESS_VERBS
 from swarmbus.kit.errors import Conflict, DeadlineExceeded, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec

@@ -9,6 +9,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Converging,
     Failed,
 )
+from swarmbus.features.releases.core.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -16,7 +17,6 @@ from swarmbus.features.releases.records import (
     concurrent_change_error,
     is_same_deployment,
 )
-from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state, has_step_result
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated

@@ -10,8 +10,10 @@ from itertools import takewhile
 
 from msgspec import Struct
 
+from swarmbus.features.releases.core.port_changes import describe_lost_controls, list_port_conflicts
 from swarmbus.features.releases.core.rollout.events import Action, Inspected, Note, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, is_broken
+from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -20,8 +22,6 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     is_same_deployment,
 )
-from swarmbus.features.releases.workflows.rollout.port_changes import describe_lost_controls, list_port_conflicts
-from swarmbus.features.releases.workflows.rollout.steps import has_step_result
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change, keep_current_data

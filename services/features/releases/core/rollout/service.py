@@ -11,9 +11,6 @@ from typing import Final, assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.client import waiting
-from swarmbus.client.convergence import Convergence
-from swarmbus.client.failure_details import describe_finding
 from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.core.rollout.crashes import CrashCount
 from swarmbus.features.releases.core.rollout.events import Action, Note, Resume, Snapshot
@@ -41,8 +38,10 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verifying,
     Version,
 )
+from swarmbus.features.releases.core.steps import has_rollback_state
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state
+from swarmbus.kit.convergence import verdicts
+from swarmbus.kit.convergence.tracker import Convergence
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import TaskId
@@ -50,6 +49,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_occurrence_count
+from swarmbus.kit.model.status.issues import describe_finding
 from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode
@@ -249,7 +249,7 @@ class ServiceRelease:
             return
         stalled_s = now - state.changed_at
         reply = snapshot.diagnoses.get(self.name)
-        state.wants_diagnosis = waiting.needs_diagnosis(progress, stalled_s)
+        state.wants_diagnosis = verdicts.needs_diagnosis(progress, stalled_s)
         if state.wants_diagnosis and reply is None:
             if state.progress is None or not progress.ended:
                 state.progress = replace(progress, stage=Stage.WORKING)
@@ -271,7 +271,7 @@ class ServiceRelease:
             return False
         if others.awaits_dependency:
             state.changed_at = state.advanced_at = now
-        is_held = now - state.changed_at >= waiting.DIAGNOSE_AFTER_S or any(
+        is_held = now - state.changed_at >= verdicts.DIAGNOSE_AFTER_S or any(
             each.status.state is TaskState.NEW for each in tasks
         )
         if not (others.lost_dependencies and is_held):
@@ -292,7 +292,7 @@ class ServiceRelease:
             issues = () if is_recycling else tuple(each for each in reply.issues if not each.may_be_starting)
             reply = replace(reply, issues=issues)
         idle_s = self._plan.idle_s if self._plan.timeout_s is None else None
-        return waiting.apply_diagnosis(progress, reply, stalled_s=stalled_s, idle_s=idle_s)
+        return verdicts.apply_diagnosis(progress, reply, stalled_s=stalled_s, idle_s=idle_s)
 
     def _conclude_wait(
         self, state: Starting, now: float, snapshot: Snapshot, progress: Progress, tasks: Sequence[Task]
@@ -312,7 +312,7 @@ class ServiceRelease:
                 or (update and has_update_failed and get_update_reason(update).task_id)
             )
             is_own = task_id and not progress.is_timed_out
-            self.fail(TaskFailure(TaskId(str(task_id)), progress) if is_own else waiting.build_wait_error(progress))
+            self.fail(TaskFailure(TaskId(str(task_id)), progress) if is_own else verdicts.build_wait_error(progress))
         elif progress.ended:
             state.changed_at = now
             if isinstance(state, Converging):
@@ -333,13 +333,13 @@ class ServiceRelease:
                 state.wants_diagnosis and reply is None and state.tasks_progress and state.tasks_progress.ended
             )
             if state.turn_at is not None and now - state.turn_at >= timeout_s and not is_undecided:
-                self.fail(waiting.build_timeout_error(progress.name, progress, timeout_s))
+                self.fail(verdicts.build_timeout_error(progress.name, progress, timeout_s))
             return
         states = {each.state for each in progress.slots}
         is_working = TaskState.PREPARING in states or (progress.job and TaskState.RUNNING in states)
         limit_s = limits.get_stall_limit(service.spec, self._plan, is_working=is_working)
         if now - state.advanced_at >= limit_s:
-            error = waiting.build_timeout_error(progress.name, progress, round(limit_s))
+            error = verdicts.build_timeout_error(progress.name, progress, round(limit_s))
             if reply is not None:
                 for finding in reply.findings[:1]:
                     error.add_note(f"{finding.about} waits for {describe_finding(finding)}")

@@ -35,6 +35,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verified,
     Verifying,
 )
+from swarmbus.features.releases.core.steps import has_rollback_state
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -42,7 +43,6 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     concurrent_change_error,
 )
-from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.port_changes import find_dropped_controls
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
 from swarmbus.features.releases.records import (
@@ -53,9 +54,7 @@ from swarmbus.features.releases.workflows.previews.ttl import record_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.port_changes import find_dropped_controls
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
@@ -70,6 +69,7 @@ from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import Reachability, find_public_hosts
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import PlanAction, Release, ReleasePlan, ReleaseState, ReleaseStatus
-from swarmbus.features.releases.workflows.rollout.steps import has_step_result, list_stack_services
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.control import Filters, TaskList
 from swarmbus.kit.model.objects import Service, Task
@@ -22,6 +22,7 @@ from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 from swarmbus.kit.model.workloads.writers import is_long_running
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 
 async def describe_failed_release(context: Context, plan: ReleasePlan, status: ReleaseStatus) -> list[str]:

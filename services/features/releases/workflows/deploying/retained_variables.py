@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import Final
 
 from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
 from swarmbus.features.releases.workflows.stack.generated_secrets import collect_generated_secrets
 from swarmbus.features.releases.workflows.stack.variables_record import (
     AppVariables,
@@ -32,6 +31,7 @@ from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
 
 _GENERATED_KEY: Final = re.compile(r"[0-9a-f]{64}|[\w-]{43}=")
 _KEY_NAME: Final = re.compile(r"SECRET_KEY|ENCRYPTION|FERNET|PEPPER|SALT")

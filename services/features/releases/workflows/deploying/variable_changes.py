@@ -22,7 +22,6 @@ from swarmbus.features.releases.workflows.deploying.task_data_part import (
     search_task_data,
     warn_about_task_data,
 )
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.kit.errors import Conflict, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
@@ -36,6 +35,7 @@ from swarmbus.kit.model.workloads.app_variables import (
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 
 Changes = Mapping[str, str | None]
 """The new value of each variable, or None to remove the variable."""

@@ -12,15 +12,11 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.core.attachments import list_attachments, with_attached_network_ids
+from swarmbus.features.releases.core.steps import PROGRESS_VERBS, resolve_secret_and_config_ids
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
-from swarmbus.features.releases.workflows.rollout.steps import (
-    PROGRESS_VERBS,
-    resolve_secret_and_config_ids,
-    skip_canary,
-)
+from swarmbus.features.releases.workflows.rollout.steps import skip_canary
 from swarmbus.kit.errors import Conflict
-from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.secrets_configs import Rotation
 from swarmbus.kit.model.objects import Config, Network, Secret
 from swarmbus.kit.model.retained_objects import is_retained
@@ -33,6 +29,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_sec
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import describe_held_rotations, with_forced_update
+from swarmbus.operations.stacks import list_secrets_and_configs, select_current_versions
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.network_changes import with_network_ids
 from swarmbus.spec.stack.networks import NOUN as NETWORK
@@ -42,20 +39,6 @@ from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig, build_confi
 SpecT = TypeVar("SpecT", SecretSpec, ConfigSpec)
 PayloadsByName = Mapping[tuple[str, str], Secret | Config]
 """Current secrets and configs by object type and name."""
-
-
-async def list_secrets_and_configs(client: Client, compared: Iterable[str] = ()) -> tuple[Secret | Config, ...]:
-    """Return all versions of all secrets and configs. Only the configs named in ``compared`` include their data."""
-    configs = await client.configs.list(bare=True)
-    if names := tuple(compared):
-        configs += await client.configs.list(Filters(names=names))
-    return (*await client.secrets.list(), *configs)
-
-
-def select_current_versions(payloads: Iterable[Secret | Config]) -> dict[tuple[str, str], Secret | Config]:
-    """Return the current version of each secret and config, keyed by object type and name."""
-    found = (each for each in payloads if not each.superseded_by)
-    return {("secret" if isinstance(each, Secret) else "config", each.name): each for each in found}
 
 
 def filter_keys_by_stack(existing: PayloadsByName, label: str, stack: str) -> set[tuple[str, str]]:

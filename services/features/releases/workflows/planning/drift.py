@@ -17,7 +17,6 @@ from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     ManualChange,
     ServiceStep,
-    diff_specs,
 )
 from swarmbus.features.releases.workflows.stack.last_applied import (
     compute_fingerprint,
@@ -32,6 +31,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.operations.context import Context
+from swarmbus.spec.field_differences import diff_specs
 
 
 async def find_manual_changes(context: Context, plan: DeploymentPlan) -> tuple[ManualChange, ...]:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from swarmbus.features.releases.workflows.planning.drift import fetch_deployed_spec
-from swarmbus.features.releases.workflows.planning.plan import ServiceStep
-from swarmbus.features.releases.workflows.rollout.port_changes import (
+from swarmbus.features.releases.core.port_changes import (
     find_controls_lost_in_move,
     find_dropped_controls,
     get_controls_by_route,
 )
+from swarmbus.features.releases.workflows.planning.drift import fetch_deployed_spec
+from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole

@@ -13,9 +13,9 @@ from collections.abc import Collection, Container, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.port_changes import list_port_conflicts
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
-from swarmbus.features.releases.workflows.rollout.port_changes import list_port_conflicts
 from swarmbus.kit.model.networking.port_policies import get_login_service_names
 from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition

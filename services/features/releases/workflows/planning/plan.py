@@ -10,15 +10,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from typing import Any
 
 from msgspec import convert
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.equivalent_lists import IMAGE_LABEL, keep_equivalent_lists
+from swarmbus.features.releases.core.steps import resolve_secret_and_config_ids
 from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.rollout.steps import resolve_secret_and_config_ids
 from swarmbus.features.releases.workflows.stack.last_applied import (
     compute_fingerprint,
     get_stored_fingerprint,
@@ -42,7 +41,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.health_summary import format_count
-from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
+from swarmbus.kit.model.syntax.flatten import flatten_json
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
@@ -51,17 +50,10 @@ from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.model.workloads.scaling_text import describe_canary_plan
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
+from swarmbus.spec.field_differences import FieldDifference, diff_specs
 from swarmbus.spec.stack.network_changes import with_network_ids
 from swarmbus.spec.stack.networks import DEFAULT, StackNetwork
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
-
-
-class FieldDifference(Value, frozen=True, kw_only=True):
-    """A changed field of a spec. None means that the field is unset."""
-
-    field: str
-    old: Any = None
-    new: Any = None
 
 
 class ServiceStep(Value, frozen=True, kw_only=True):
@@ -307,17 +299,6 @@ def _with_docker_labels(wanted: dict[str, str], old: dict[str, str], image: str)
     if IMAGE_LABEL in own:
         own[IMAGE_LABEL] = image
     return {**own, **wanted}
-
-
-def diff_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldDifference, ...]:
-    if get_active_autoscale(new) is not None:
-        old = replace(old, mode=new.mode)  # The number in the mode only repeats the maximum of the range.
-    before, after = dict(flatten_json(to_json_value(old))), dict(flatten_json(to_json_value(new)))
-    return tuple(
-        FieldDifference(field=field, old=before.get(field), new=after.get(field))
-        for field in sorted({*before, *after})
-        if (before.get(field) or None) != (after.get(field) or None)
-    )
 
 
 IMAGE = "task.container.image"

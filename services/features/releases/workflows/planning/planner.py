@@ -17,12 +17,7 @@ from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, with_cho
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
-from swarmbus.features.releases.workflows.planning.apply import (
-    fetch_networks_by_name,
-    filter_keys_by_stack,
-    list_secrets_and_configs,
-    select_current_versions,
-)
+from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.build import package_apps, specs_for_plan
 from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.planning.drift import find_manual_changes
@@ -48,7 +43,6 @@ from swarmbus.features.releases.workflows.planning.retained import (
 )
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.stack.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.features.releases.workflows.stack.last_applied import get_stored_fingerprint
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
@@ -67,15 +61,17 @@ from swarmbus.kit.messages.deployments import (
 from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
 from swarmbus.kit.model.retained_objects import describe_retained_objects
+from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
-from swarmbus.operations.admin_only import AdminOnly, check_login_services, fetch_admin_only
+from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.resolution import resolve_image_digests
 from swarmbus.operations.scaling import list_scaling_warnings
+from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
 from swarmbus.spec.differences import find_differences, find_file_differences
 from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.file import StackFile

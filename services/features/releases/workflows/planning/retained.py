@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from swarmbus.features.releases.workflows.planning.apply import PayloadsByName, select_current_versions
+from swarmbus.features.releases.workflows.planning.apply import PayloadsByName
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Network
@@ -12,6 +12,7 @@ from swarmbus.kit.model.retained_objects import RETAINED_LABEL, format_removal_h
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import select_current_versions
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -5,7 +5,6 @@ Such a file can be code that the application loads, or a symbolic link to one of
 
 from __future__ import annotations
 
-from swarmbus.features.releases.workflows.previews.ttl import list_local_volumes
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.storage.local_volumes import get_volume_key, list_volume_sources
@@ -13,6 +12,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import build_mount
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.spec.stack.file import StackFile
 
 

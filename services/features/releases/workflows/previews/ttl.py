@@ -4,34 +4,24 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.client import parsing
-from swarmbus.client.client import Client
 from swarmbus.features.releases.workflows.previews.previews import convert_to_preview, find_preview_volumes
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import LocalVolume, get_stack_name
+from swarmbus.kit.model import parsing
+from swarmbus.kit.model.objects import get_stack_name
 from swarmbus.kit.model.retained_objects import outlives_stack
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.stack_expiry import (
-    EXPIRY_LABEL,
     StackEnd,
     expires_with_stack,
     expiry_record_name,
-    find_stack_expiry,
 )
 from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.stacks import list_stack_expiries
 from swarmbus.spec.stack.file import StackFile
 
 _EXPIRY_CONFIG_DATA = b"The stack goes by itself at the time that the label swarmbus.ends names.\n"
-
-
-async def list_stack_expiries(context: Context) -> dict[str, StackEnd]:
-    """Return the expiry of each stack that has one, by stack name."""
-    records = await context.client.configs.list(Filters(labels={EXPIRY_LABEL: ""}), bare=True)
-    stacks = {each.spec.annotations.labels.get(STACK_LABEL, "") for each in records}
-    return {stack: expiry for stack in stacks if (expiry := find_stack_expiry(stack, records)) is not None}
 
 
 async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tuple[StackFile, StackEnd | None]:
@@ -80,8 +70,3 @@ async def record_expiry(context: Context, stack: str, expiry: StackEnd | None) -
     except NotFound:
         await context.client.configs.create(ConfigSpec(annotations=annotations, data=_EXPIRY_CONFIG_DATA))
     return True
-
-
-async def list_local_volumes(client: Client) -> tuple[LocalVolume, ...]:
-    """Return the cluster's local volumes."""
-    return tuple(each.volume for each in await client.volumes.list_local())

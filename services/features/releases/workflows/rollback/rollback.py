@@ -12,14 +12,15 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from swarmbus.features.releases import records
+from swarmbus.features.releases.core.port_changes import find_dropped_controls, list_port_conflicts
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
+from swarmbus.features.releases.core.steps import resolve_secret_and_config_ids
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     search_task_data,
 )
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
-from swarmbus.features.releases.workflows.planning.apply import list_secrets_and_configs, select_current_versions
 from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.features.releases.workflows.planning.handovers import fetch_volume_notices
 from swarmbus.features.releases.workflows.planning.order import hand_over_first, takes_over
@@ -27,8 +28,6 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, S
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
 from swarmbus.features.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
-from swarmbus.features.releases.workflows.rollout.port_changes import find_dropped_controls, list_port_conflicts
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services, resolve_secret_and_config_ids
 from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PLATFORMS,
@@ -42,6 +41,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.registry_logins import find_repository_login, is_same_registry, with_login
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
@@ -51,8 +51,9 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process, without_a
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
-from swarmbus.operations.admin_only import AdminOnly, describe_operator_access, fetch_admin_only
+from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -12,9 +12,9 @@ from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
 from swarmbus.features.releases.core.rollout.responses import Reach
+from swarmbus.features.releases.core.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.records import HintScope, ReleasePlan
 from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
-from swarmbus.features.releases.workflows.rollout.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.features import load_parts

@@ -12,7 +12,6 @@ from typing import Final
 from swarmbus.features.releases.core.rollout.events import Observe, Probe, Snapshot
 from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.workflows.rollout import http_check
-from swarmbus.features.releases.workflows.rollout.steps import list_stack_services
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
@@ -21,6 +20,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.stacks import list_stack_services
 
 CACHE_PER_NODE_S: Final = 0.001
 """How long the list of nodes is reused, because listing thousands takes much of the leader's time."""

@@ -2,41 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
-
-from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.records import (
     PlanAction,
-    ReleasePlan,
     ReleaseStep,
     concurrent_change_error,
     is_same_deployment,
 )
 from swarmbus.kit.errors import AlreadyExists, NotFound, PermissionDenied
-from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.legacy_text import get_update_reason
-from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.operations.context import Context
-
-PROGRESS_VERBS: dict[str, str] = {
-    "rotate": "rotating",
-    PlanAction.CREATE: "creating",
-    PlanAction.UPDATE: "updating",
-    PlanAction.LEAVE: "unchanged",
-    PlanAction.REMOVE: "removing",
-}
 
 
 async def apply_service_step(context: Context, step: ReleaseStep, current: Service | None) -> Service | None:
@@ -74,15 +57,6 @@ async def skip_canary(client: Client, service: Service) -> Service:
     return service if get_canary_status(service) is None else await client.services.promote(service.id, full=True)
 
 
-def has_step_result(plan: ReleasePlan, step: ReleaseStep, spec: ServiceSpec) -> bool:
-    """Return whether a spec is what a step gave its service, apart from the configs that were rotated afterward."""
-    old = plan.rollback_targets.get(step.name, step.old)
-    earlier = () if old is None else [each.config_id for each in old.task.container.configs]
-    later = (each for each in spec.task.container.configs if each.config_id not in earlier)
-    ids = {("config", each.config_name): each.config_id for each in later}
-    return step.spec is not None and is_same_deployment(resolve_secret_and_config_ids(step.spec, ids), spec)
-
-
 async def replace_spec(context: Context, service: Service, old: ServiceSpec, new: ServiceSpec) -> Service:
     """Give a service a new spec. Raises Conflict unless it has the old or the new one, apart from its credentials."""
 
@@ -95,40 +69,8 @@ async def replace_spec(context: Context, service: Service, old: ServiceSpec, new
     return await context.client.services.update(service.id, replace_if_unchanged)
 
 
-def has_rollback_state(service: Service) -> bool:
-    """Return whether a service's last change is a rollback, whether in progress, paused, or completed."""
-    states = UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED
-    return service.update_status is not None and service.update_status.state in states
-
-
 def _was_rolled_back(service: Service) -> bool:
     update = service.update_status
     return (
         update is not None and update.state is UpdateState.ROLLBACK_COMPLETED and get_update_reason(update).has_failed
     )
-
-
-async def list_stack_services(
-    context: Context, stack: str, *, with_one_off: bool = False, with_retained: bool = False
-) -> tuple[Service, ...]:
-    """Return a stack's services, by default without the retained ones and the temporary ones of ``swarmctl run``."""
-    services = await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
-    return tuple(
-        each
-        for each in services
-        if (with_one_off or not is_one_off(each.spec)) and (with_retained or not is_retained(each.spec.annotations))
-    )
-
-
-def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str], str]) -> ServiceSpec:
-    """Replace secret and config names in a spec with IDs. An object that doesn't exist yet keeps its name."""
-    container = spec.task.container
-    secrets = tuple(
-        replace(use, secret_id=SecretId(ids.get(("secret", use.secret_name), use.secret_id)))
-        for use in container.secrets
-    )
-    configs = tuple(
-        replace(use, config_id=ConfigId(ids.get(("config", use.config_name), use.config_id)))
-        for use in container.configs
-    )
-    return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs)))

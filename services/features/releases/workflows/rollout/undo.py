@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.crud import CONFLICTS_MAX
 from swarmbus.features.releases.core.rollout.rollback import get_previous_spec, is_replacement_of
+from swarmbus.features.releases.core.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.records import (
     ReleasePlan,
     ReleaseStatus,
@@ -19,13 +20,7 @@ from swarmbus.features.releases.records import (
     concurrent_change_error,
     is_same_deployment,
 )
-from swarmbus.features.releases.workflows.rollout.steps import (
-    has_rollback_state,
-    has_step_result,
-    list_stack_services,
-    replace_spec,
-    skip_canary,
-)
+from swarmbus.features.releases.workflows.rollout.steps import replace_spec, skip_canary
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.features.releases.workflows.stack.variables_record import apply_changes, update_variables
 from swarmbus.kit.errors import Conflict, SwarmError
@@ -41,6 +36,7 @@ from swarmbus.kit.model.workloads.service_size import is_same_except_size, with_
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data
+from swarmbus.operations.stacks import list_stack_services
 
 
 async def undo_steps(

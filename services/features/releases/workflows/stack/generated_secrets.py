@@ -13,10 +13,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, without_app_variables
-from swarmbus.operations.admin_only import AdminOnly
 
 SECRET_BYTES: Final = 32
 _SECRET: Final = re.compile(f"[0-9a-f]{{{2 * SECRET_BYTES}}}")

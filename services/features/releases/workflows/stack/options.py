@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
@@ -21,6 +20,7 @@ from swarmbus.kit.model.status.progress import IDLE_S
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.text_files import decode_text
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import check_stack_name
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.file_reader import NO_FILES, FileReader
@@ -31,7 +31,6 @@ from swarmbus.spec.text_files import make_unreadable_file_problem
 
 DEFAULT_PATH: Final = "default"
 FILE_BYTES_MAX: Final = 4 << 20
-_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
 
 
 class DeployOptions(Value, frozen=True, kw_only=True):
@@ -72,13 +71,6 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     """Whether to omit the plan's notices, such as warnings about volume data."""
     follows: int | None = None
     """If set, the deployment is rejected unless this is the number of the stack's latest release."""
-
-
-def check_stack_name(name: str, option: str) -> None:
-    """Raise InvalidArgument if a name is not valid for a stack or an application."""
-    if not _NAME.fullmatch(name):
-        hint = "use letters, digits, - and _, and start and end with a letter or digit"
-        raise InvalidArgument.at(option, "is not a valid name", name or "nothing", hint)
 
 
 def parse_check_path(text: str | None, option: str) -> str:

@@ -19,6 +19,7 @@ from swarmbus.features.releases.records import VariableChanges
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -32,7 +33,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     with_app_variables,
 )
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
-from swarmbus.operations.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.spec.stack.file import StackFile
 
 WRITE_ATTEMPTS_MAX: Final = 10

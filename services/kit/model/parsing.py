@@ -12,7 +12,7 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from swarmbus.client.mounts import mount as mount
+from swarmbus.kit.model.mount_parsing import mount as mount
 from swarmbus.kit.model.networking.ingress import (
     ANY_ADDRESSES,
     HEADER_OPTIONS,

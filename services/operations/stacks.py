@@ -1,0 +1,63 @@
+"""Checks the names of stacks, and lists their services, secrets, configs, and expiries."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from swarmbus.client.client import Client
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
+from swarmbus.kit.model.workloads.stack_expiry import (
+    EXPIRY_LABEL,
+    StackEnd,
+    find_stack_expiry,
+)
+from swarmbus.operations.context import Context
+
+_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
+
+
+async def list_stack_services(
+    context: Context, stack: str, *, with_one_off: bool = False, with_retained: bool = False
+) -> tuple[Service, ...]:
+    """Return a stack's services, by default without the retained ones and the temporary ones of ``swarmctl run``."""
+    services = await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
+    return tuple(
+        each
+        for each in services
+        if (with_one_off or not is_one_off(each.spec)) and (with_retained or not is_retained(each.spec.annotations))
+    )
+
+
+async def list_secrets_and_configs(client: Client, compared: Iterable[str] = ()) -> tuple[Secret | Config, ...]:
+    """Return all versions of all secrets and configs. Only the configs named in ``compared`` include their data."""
+    configs = await client.configs.list(bare=True)
+    if names := tuple(compared):
+        configs += await client.configs.list(Filters(names=names))
+    return (*await client.secrets.list(), *configs)
+
+
+def select_current_versions(payloads: Iterable[Secret | Config]) -> dict[tuple[str, str], Secret | Config]:
+    """Return the current version of each secret and config, keyed by object type and name."""
+    found = (each for each in payloads if not each.superseded_by)
+    return {("secret" if isinstance(each, Secret) else "config", each.name): each for each in found}
+
+
+async def list_stack_expiries(context: Context) -> dict[str, StackEnd]:
+    """Return the expiry of each stack that has one, by stack name."""
+    records = await context.client.configs.list(Filters(labels={EXPIRY_LABEL: ""}), bare=True)
+    stacks = {each.spec.annotations.labels.get(STACK_LABEL, "") for each in records}
+    return {stack: expiry for stack in stacks if (expiry := find_stack_expiry(stack, records)) is not None}
+
+
+def check_stack_name(name: str, option: str) -> None:
+    """Raise InvalidArgument if a name is not valid for a stack or an application."""
+    if not _NAME.fullmatch(name):
+        hint = "use letters, digits, - and _, and start and end with a letter or digit"
+        raise InvalidArgument.at(option, "is not a valid name", name or "nothing", hint)
