@@ -37,7 +37,7 @@ from swarmbus.kit.messages import supervise
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.security.tokens import parse_token
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
-from swarmbus.kit.model.syntax.flatten import get_wire_fields
+from swarmbus.kit.model.syntax.flatten import get_wire_fields, to_json_value
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.processes import hide_from_oom_killer
 from swarmbus.kit.runtime.text_files import read_input_line
@@ -387,7 +387,7 @@ def _run_doctor_command(parsed: argparse.Namespace) -> tuple[int, str]:
             return await examine(settings, bus, SystemClock())
 
     findings = asyncio.run(run_checks())
-    records = [get_wire_fields(each) | {"remedy": each.remedy} for each in findings]
+    records = [to_json_value(each) for each in findings]
     print(_format_json(records) if parsed.json else "\n".join(format_findings(findings)))
     return ExitCode.CRASH if any(each.level is FindingSeverity.PROBLEM for each in findings) else ExitCode.OK, ""
 

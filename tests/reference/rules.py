@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-import shlex
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
 
 from tests.reference.cluster import Cluster, Customer, now
 from tests.reference.stack_file import STACK, Revision
+from tests.support.nodes.remedies import list_suggested_commands
 
 OUTAGE_MAX_S = 8.0
 """A shorter gap between two successful requests isn't an outage. Without a health check, a restart can cause one."""
@@ -106,26 +106,19 @@ class Inspector:
             raise Violation(Rule.UPTIME, f"the site was down for {outage_s:.0f} s")
 
     async def fetch_issues(self) -> str:
-        """Return the output of ``why``, which must report an issue."""
+        """Return the output of ``why --json``, which must report an issue."""
         outputs = []
 
         async def has_issue() -> bool:
-            outputs.append((await self._cluster.swarmctl("why")).stdout)
-            return outputs[-1].strip() not in {"", "no issues"}
+            outputs.append((await self._cluster.swarmctl("why", "--json")).stdout)
+            return outputs[-1].strip() not in {"", "[]"}
 
         if not await self.wait(has_issue, RECOVERY_S):
             raise Violation(Rule.DIAGNOSIS, "`why` reports no issue")
-        self._cluster.note(f"$ swarmctl why\n{outputs[-1]}")
+        self._cluster.note(f"$ swarmctl why --json\n{outputs[-1]}")
         return outputs[-1]
 
 
 def list_remedies(issues: str) -> list[list[str]]:
-    """Return the suggested commands that change something, have no placeholder, and don't need a fix first."""
-    issues = re.sub(r"fix the cause, then run `[^`]+`", "", issues)
-    commands = map(shlex.split, dict.fromkeys(re.findall(r"`swarmctl ([^`]+)`", issues)))
-    return [
-        arguments
-        for arguments in commands
-        if READ_ONLY_COMMANDS.isdisjoint(arguments[:2])
-        and not any(re.search(r"\b[A-Z]{2,}\b", each) for each in arguments)
-    ]
+    """Return the suggested commands that change something, and can run as they are."""
+    return [each for each in list_suggested_commands(issues) if READ_ONLY_COMMANDS.isdisjoint(each[:2])]

@@ -24,6 +24,7 @@ from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.status.health_summary import REMAINING_LIFETIME_MIN_RATIO
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT
+from swarmbus.kit.model.status.remedy import Placeholder, host_command, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.supervisor.config import NodeSettings
@@ -98,7 +99,7 @@ async def _query_supervisor_status(
     except Unavailable:
         return None, [ok_finding("processes", "no node is running with this state directory")]
     except SwarmError as error:
-        remedy = "check its log; then run `supervisor down` and start it again"
+        remedy = suggest("check its log; then run ", host_command("supervisor down"), " and start it again")
         return None, [error_finding("processes", f"the node is not responding: {error}", remedy)]
     return status, list(check_node_processes(status))
 
@@ -112,7 +113,13 @@ def check_node_processes(status: supervise.StatusReply) -> Iterator[DiagnosticFi
         yield error_finding(
             "processes",
             "the node is locked",
-            "run `supervisor unlock`; to get the key, run `swarmctl cluster unlock-key` on another manager",
+            suggest(
+                "run ",
+                host_command("supervisor unlock"),
+                "; to get the key, run ",
+                swarmctl("cluster unlock-key"),
+                " on another manager",
+            ),
         )
         return
     for each in restarted:
@@ -123,7 +130,7 @@ def check_node_processes(status: supervise.StatusReply) -> Iterator[DiagnosticFi
         yield warning_finding(
             "processes",
             f"{each.process} is {each.state}",
-            "check its log for the cause; `supervisor status` shows when this started",
+            suggest("check its log for the cause; ", host_command("supervisor status"), " shows when this started"),
         )
     if not restarted and not not_ready:
         yield ok_finding("processes", f"the node is {status.state}, {len(status.processes)} processes are running")
@@ -147,7 +154,9 @@ def _load_and_check_identity(settings: NodeSettings, clock: Clock) -> tuple[Iden
     except FailedPrecondition as error:
         return None, [error_finding("certificate", str(error), "pass the cluster's --unlock-key")]
     except (DataLoss, SwarmError) as error:
-        remedy = "restore the certificates directory from a backup, or remove the state directory and join again"
+        remedy = suggest(
+            "restore the certificates directory from a backup, or remove the state directory and join again"
+        )
         return None, [error_finding("certificate", str(error), remedy)]
     return identity, [check_certificate_validity(identity, clock.wall())]
 
@@ -196,7 +205,7 @@ def check_manager_count(managers: tuple[ManagerPeer, ...]) -> Iterator[Diagnosti
         yield warning_finding(
             "managers",
             f"the cluster has {number} {noun}: losing one manager loses the quorum",
-            "use three managers: swarmctl node promote NODE",
+            suggest("use three managers: ", swarmctl("node promote", Placeholder("NODE"), backticks=False)),
         )
     elif number and number % 2 == 0:
         yield warning_finding(

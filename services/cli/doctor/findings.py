@@ -9,6 +9,7 @@ from msgspec import field
 
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.kit.deprecation import old_names
+from swarmbus.kit.model.status.remedy import Remedy, SuggestedCommand, suggest
 from swarmbus.kit.model.value import Value
 
 
@@ -28,20 +29,22 @@ class DiagnosticFinding(Value, frozen=True, kw_only=True):
     what: str
     remedy: str = field(default="", name="mend")
     """The suggested fix. Empty if nothing is wrong."""
+    commands: tuple[SuggestedCommand, ...] = ()
+    """The commands that the remedy shows. Earlier releases send none."""
 
 
 def ok_finding(about: str, message: str) -> DiagnosticFinding:
     return DiagnosticFinding(about=about, level=FindingSeverity.FINE, what=message)
 
 
-def warning_finding(about: str, message: str, remedy: str) -> DiagnosticFinding:
+def warning_finding(about: str, message: str, remedy: Remedy | str) -> DiagnosticFinding:
     """Return a finding for something that works, but is degraded or likely to fail."""
-    return DiagnosticFinding(about=about, level=FindingSeverity.WARNING, what=message, remedy=remedy)
+    return DiagnosticFinding(about=about, level=FindingSeverity.WARNING, what=message, **suggest(remedy).fields)
 
 
-def error_finding(about: str, message: str, remedy: str) -> DiagnosticFinding:
+def error_finding(about: str, message: str, remedy: Remedy | str) -> DiagnosticFinding:
     """Return a finding for something that prevents the node from working."""
-    return DiagnosticFinding(about=about, level=FindingSeverity.PROBLEM, what=message, remedy=remedy)
+    return DiagnosticFinding(about=about, level=FindingSeverity.PROBLEM, what=message, **suggest(remedy).fields)
 
 
 def format_findings(findings: Iterable[DiagnosticFinding]) -> Iterator[str]:

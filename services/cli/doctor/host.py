@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 import resource
+import shlex
 import shutil
 import socket
 import stat
@@ -13,6 +14,7 @@ from pathlib import Path
 
 from swarmbus.agent.taskd.cgroups import parse_cgroup_mounts
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
+from swarmbus.kit.model.status.remedy import Remedy, host_command, host_script, suggest
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import REAL_DISK
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
@@ -44,7 +46,7 @@ def check_state_directory(path: Path) -> Iterator[DiagnosticFinding]:
             yield error_finding(
                 "state",
                 f"{path} does not exist and {parent} is not writable",
-                f"as root: mkdir -p {path} && chown {os.geteuid()} {path} && chmod 700 {path}; or set --state-dir",
+                _suggest_creating_state_directory(shlex.quote(str(path))),
             )
             return
         yield ok_finding("state", f"{path} does not exist yet, and can be created")
@@ -58,7 +60,7 @@ def check_state_directory(path: Path) -> Iterator[DiagnosticFinding]:
         yield error_finding(
             "state",
             f"{path} belongs to user {found.st_uid}, not to {os.geteuid()}",
-            f"run as that user, or chown -R {os.geteuid()} {path}",
+            suggest("run as that user, or ", host_command("chown -R", str(os.geteuid()), str(path), backticks=False)),
         )
         return
     if not (path / "certificates").exists():
@@ -66,12 +68,18 @@ def check_state_directory(path: Path) -> Iterator[DiagnosticFinding]:
     # Check only the read and write bits. Execute permission is allowed, because tasks that run as other users must
     # traverse the state directory to reach their own directories.
     elif stat.S_IMODE(found.st_mode) & 0o066:
-        yield error_finding("state", f"{path} contains keys, but is accessible to other users", f"chmod 700 {path}")
+        yield error_finding(
+            "state",
+            f"{path} contains keys, but is accessible to other users",
+            host_command("chmod 700", str(path), backticks=False),
+        )
     else:
         yield ok_finding("state", f"{path} exists and is private")
     for key in sorted((path / "certificates").glob("*.key")):
         if stat.S_IMODE(key.stat().st_mode) & 0o077:
-            yield error_finding("state", f"{key} can be read by other users", f"chmod 600 {key}")
+            yield error_finding(
+                "state", f"{key} can be read by other users", host_command("chmod 600", str(key), backticks=False)
+            )
     yield from check_free_disk_space(path)
 
 
@@ -214,3 +222,8 @@ def check_container_engine(addr: str) -> Iterator[DiagnosticFinding]:
                 f"{path} is not a container engine: {head[:60]}",
                 "set the engine's address with --engine-addr",
             )
+
+
+def _suggest_creating_state_directory(quoted: str) -> Remedy:
+    script = f"mkdir -p {quoted} && chown {os.geteuid()} {quoted} && chmod 700 {quoted}"
+    return suggest("as root: ", host_script(script, backticks=False), "; or set --state-dir")

@@ -18,6 +18,7 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import ManagerPeer
+from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.port_owners import describe_port_owner
 from swarmbus.supervisor.shell.addresses import PortUnavailable, check_free, resolve_advertise_address
@@ -193,7 +194,11 @@ async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> Diagnosti
         return error_finding(
             "managers",
             f"{peer.addr} rejected this node: {error}",
-            "check that `swarmctl node ls` lists the node; if it was removed, join again with an empty state directory",
+            suggest(
+                "check that ",
+                swarmctl("node ls"),
+                " lists the node; if it was removed, join again with an empty state directory",
+            ),
         )
     return (
         check_clock_skew(peer.addr, reply.at - middle)
@@ -205,7 +210,7 @@ async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> Diagnosti
 def check_clock_skew(address: str, skew_s: float) -> DiagnosticFinding:
     """Return the finding for a node whose clock is ``skew_s`` seconds ahead of the local clock."""
     message = f"the clock of {address} is {abs(skew_s):.2f} s {'ahead of' if skew_s > 0 else 'behind'} this host's"
-    remedy = "synchronize both clocks with chrony or ntpd: certificates and join tokens depend on them"
+    remedy = suggest("synchronize both clocks with chrony or ntpd: certificates and join tokens depend on them")
     if abs(skew_s) > SKEW_PROBLEM_S:
         return error_finding("clock", message, remedy)
     return warning_finding("clock", message, remedy) if abs(skew_s) > SKEW_WARNING_S else ok_finding("clock", message)

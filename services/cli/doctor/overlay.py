@@ -18,6 +18,7 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
 from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
 from swarmbus.overlay.shell.kernel import TASK_ROUTE, KernelNetworking
@@ -161,10 +162,11 @@ def _filters_bridged_packets() -> bool:
 
 
 def build_unreachable_task_finding(address: str, *, is_bridged: bool) -> DiagnosticFinding:
-    remedy = "check that the task is running; its own firewall may also block ping"
+    remedy = suggest("check that the task is running; its own firewall may also block ping")
     if is_bridged:
-        remedy = (
-            "ignore this if the task has not started yet; otherwise, run `sysctl -w "
-            "net.bridge.bridge-nf-call-iptables=0`, or allow forwarding within a bridge in the host's firewall"
+        remedy = suggest(
+            "ignore this if the task has not started yet; otherwise, run ",
+            host_command("sysctl -w net.bridge.bridge-nf-call-iptables=0"),
+            ", or allow forwarding within a bridge in the host's firewall",
         )
     return warning_finding("overlay", f"the task at {address} is not reachable from its own node", remedy)

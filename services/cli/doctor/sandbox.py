@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import sys
 from contextlib import suppress
 
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
+from swarmbus.kit.model.status.remedy import Remedy, host_command, host_script, suggest
 from swarmbus.kit.runtime.host import apparmor
 
 _LOAD_UBUNTU_PROFILE = (
@@ -22,7 +22,9 @@ _EFFECT = "native processes run without a sandbox, and tasks that require one ar
 
 async def check_sandbox_support() -> DiagnosticFinding:
     if reason := await sandbox.unavailable_reason():
-        return warning_finding("sandbox", f"{_EFFECT}: {reason}", f"{suggest_remedy(reason)}; then restart the node")
+        return warning_finding(
+            "sandbox", f"{_EFFECT}: {reason}", suggest(suggest_remedy(reason), "; then restart the node")
+        )
     try:
         problem = await sandbox.find_exec_problem()
     except TimeoutError:
@@ -34,22 +36,29 @@ async def check_sandbox_support() -> DiagnosticFinding:
     return ok_finding("sandbox", "native processes can run in a sandbox, and commands can enter it")
 
 
-def suggest_remedy(reason: str) -> str:
+def suggest_remedy(reason: str) -> Remedy:
     """Return the likely cause and the fix for the error that the sandbox probe reported."""
     if not all(shutil.which(program, path=sandbox.SYSTEM_PATH) for program in ("bwrap", "nsenter")):
-        return "install the packages bubblewrap and util-linux"
+        return suggest("install the packages bubblewrap and util-linux")
     if "unknown option" in reason.lower():
-        return "this bubblewrap is too old: install version 0.5.0 or newer"
+        return suggest("this bubblewrap is too old: install version 0.5.0 or newer")
     if apparmor.is_bubblewrap_restricted() and not apparmor.build_profile_args():
-        return (
-            "AppArmor prevents a sandbox from changing its user: to install a profile for the node's sandboxes, run "
-            f"`{shlex.quote(sys.executable)} -P -m {apparmor.__name__} install` as root"
+        return suggest(
+            "AppArmor prevents a sandbox from changing its user: to install a profile for the node's sandboxes, run ",
+            host_command("", sys.executable, "-P", "-m", apparmor.__name__, "install"),
+            " as root",
         )
     if reason.startswith("setpriv") or apparmor.build_profile_args():
-        return "a security module may restrict the sandbox: look for bwrap or setpriv in the audit log"
+        return suggest("a security module may restrict the sandbox: look for bwrap or setpriv in the audit log")
     if os.geteuid() == 0:
-        return "root cannot create namespaces here: if the node runs in a container, make the container privileged"
+        return suggest(
+            "root cannot create namespaces here: if the node runs in a container, make the container privileged"
+        )
     with suppress(OSError):  # Only Ubuntu's kernels have this setting.
         if apparmor.USERNS_RESTRICTION.read_text().strip() == "1":
-            return f"AppArmor restricts user namespaces: run the node as root, or run `{_LOAD_UBUNTU_PROFILE}` as root"
-    return "run the node as root, or allow user namespaces (sysctl user.max_user_namespaces)"
+            return suggest(
+                "AppArmor restricts user namespaces: run the node as root, or run ",
+                host_script(_LOAD_UBUNTU_PROFILE),
+                " as root",
+            )
+    return suggest("run the node as root, or allow user namespaces (sysctl user.max_user_namespaces)")

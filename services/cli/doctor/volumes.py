@@ -10,6 +10,7 @@ from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.status.remedy import get_remedy
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 
@@ -36,7 +37,7 @@ async def check_local_volumes(bus: Bus, socket: str) -> AsyncIterator[Diagnostic
 def volume_problems_to_findings(problems: Iterable[VolumeProblem]) -> Iterator[DiagnosticFinding]:
     for each in problems:
         since = f" since {format_timestamp(each.since)}" if each.since else ""
-        yield warning_finding("data", f"{each.what}{since}", each.remedy)
+        yield warning_finding("data", f"{each.what}{since}", get_remedy(each))
 
 
 def check_node_pinned_tasks(

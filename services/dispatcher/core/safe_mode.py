@@ -36,6 +36,7 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue
+from swarmbus.kit.model.status.remedy import Remedy, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
@@ -188,7 +189,7 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
             severity=BAD,
             since=since,
             text=text,
-            remedy=self._suggested_fix,
+            **self._suggested_fix.fields,
         )
 
     def as_finding(self) -> Issue:
@@ -197,7 +198,7 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
             state="safe mode",
             waits_for=f"safe mode to end: {self._explanation}",
             since=self.failures[0].at,
-            remedy=self._suggested_fix,
+            **self._suggested_fix.fields,
         )
 
     @property
@@ -209,13 +210,15 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
         )
 
     @property
-    def _suggested_fix(self) -> str:
+    def _suggested_fix(self) -> Remedy:
         suspects = self.failures[-1].suspects
-        commands = " or ".join(f"`swarmctl {each.table.value} rm {each.name or each.id}`" for each in suspects)
+        commands = join_remedies(" or ", (swarmctl(each.table.value, "rm", each.name or each.id) for each in suspects))
         action = (
-            f"run {commands}"
+            suggest("run ", commands)
             if suspects
-            else "find the latest change with `swarmctl events --since 1h` and remove that object"
+            else suggest("find the latest change with ", swarmctl("events --since 1h"), " and remove that object")
         )
         retry = f"the dispatcher retries after any removal, or in {self.remaining_s:.0f} seconds"
-        return f"if the failures continue, {action}; {retry} (see docs/troubleshooting/disaster-recovery.md)"
+        return suggest(
+            "if the failures continue, ", action, f"; {retry} (see docs/troubleshooting/disaster-recovery.md)"
+        )

@@ -30,6 +30,7 @@ from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, Dependency, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
 RELEASE_KIND_SPEC: Final = ExtensionSpec(
@@ -194,6 +195,7 @@ class SettingsReport(Value, frozen=True, kw_only=True):
     dangers: tuple[str, ...] = ()
     """Why the service is unsafe to expose. Viewers may read these and the remedy."""
     remedy: str = ""
+    commands: tuple[SuggestedCommand, ...] = ()
     hints: tuple[str, ...] = ()
     """The steps that end the dangers. They can have the values of variables."""
     warnings: tuple[str, ...] = ()

@@ -36,7 +36,7 @@ class _StoreHealth(SystemTaskHealth):
             state="pending",
             waits_for=waits_for,
             since=outage.since,
-            remedy=outage.remedy,
+            **outage.remedy.fields,
             needs_user=outage.is_permanent,
         )
 

@@ -6,6 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+
 SAVE: Final = ("swarmctl", "volume", "save")
 FILL: Final = ("swarmctl", "volume", "fill")
 STORE: Final = ("swarmctl", "volume", "store")
@@ -89,8 +91,10 @@ def parse_dump_tools(message: str) -> list[str]:
     return found[2].split(" and ") if found and found[2] else []
 
 
-def format_consistency_remedy(volume: str) -> str:
-    return (
-        f"run `swarmctl volume backup {volume} --stop --before '' --after ''`, and set the same in x-backup if a stack "
-        "file has the job. To avoid the downtime, use a hook from docs/guides/backup-restore.md instead"
+def format_consistency_remedy(volume: str) -> Remedy:
+    return suggest(
+        "run ",
+        swarmctl("volume backup", volume, "--stop", "--before", "", "--after", ""),
+        ", and set the same in x-backup if a stack file has the job. To avoid the downtime, use a hook from "
+        "docs/guides/backup-restore.md instead",
     )

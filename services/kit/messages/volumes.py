@@ -13,6 +13,7 @@ from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_
 from swarmbus.kit.model.ids import NodeId, VolumeId
 from swarmbus.kit.model.objects import LocalVolume, Volume
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 from swarmbus.kit.model.value import Value
@@ -194,6 +195,8 @@ class VolumeProblem(Value, frozen=True, kw_only=True):
     what: str
     """A description for the user."""
     remedy: str = field(default="", name="mend")
+    commands: tuple[SuggestedCommand, ...] = ()
+    """The commands that the remedy shows. Earlier releases send none."""
     service: str = ""
     """The service that uses the volume, or empty if no task is waiting for it."""
     tasks: tuple[str, ...] = ()

@@ -11,6 +11,8 @@ from collections.abc import Iterator, Sequence
 from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN, format_count
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
+from swarmbus.kit.model.status.remedy import host_command, suggest
+from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.spec.json import Json
 
 UNREADABLE_ISSUES = Issue(
@@ -19,7 +21,9 @@ UNREADABLE_ISSUES = Issue(
     name="cluster",
     severity=WARN,
     text="the leader's list of issues cannot be read, so the cluster may have problems that aren't shown",
-    remedy="run `supervisor doctor` on the leader, and upgrade it if it runs an earlier version",
+    **suggest(
+        "run ", host_command("supervisor doctor"), " on the leader, and upgrade it if it runs an earlier version"
+    ).fields,
 )
 _SERVICE_NOUNS = ("service", "job", "system service")
 _KINDS = (("service", "services"), ("node", "nodes"), ("volume", "volumes"))
@@ -29,8 +33,8 @@ def list_dashboard_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
     """Return the issue list, which starts with the lack of a leader if there is none."""
     if not state["leader"]:
         text = f"the cluster has no leader, and {state['reachable']} of {state['managers']} managers are reachable"
-        remedy = "start the managers that are down, or restore the network between them"
-        issues = (Issue(kind="node", id="leader", name="cluster", severity=BAD, text=text, remedy=remedy), *issues)
+        remedy = suggest("start the managers that are down, or restore the network between them")
+        issues = (Issue(kind="node", id="leader", name="cluster", severity=BAD, text=text, **remedy.fields), *issues)
     return format_issues(issues, state)
 
 
@@ -49,6 +53,7 @@ def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
             "text": format_status_message(issue.short_text),
             "words": issue.last_log_lines,
             "mend": issue.remedy,
+            "commands": to_json_value(issue.commands),
         }
         for issue, is_effect in order_by_cause(issues)
     ]

@@ -6,6 +6,7 @@ import json
 import socket
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -41,8 +42,8 @@ def test_issues_match_real_connections_in_every_publish_mode(tmp_path: Path) -> 
         in_network(hosts.cables.namespace(1), connect)
         return found
 
-    def list_remedies() -> dict[str, str]:
-        return {each["name"]: each["remedy"] for each in json.loads(hosts.nodes[0].swarmctl("why", "--json"))}
+    def list_remedies() -> dict[str, Any]:
+        return {each["name"]: each.get("commands") for each in json.loads(hosts.nodes[0].swarmctl("why", "--json"))}
 
     def wait_until_blocked(*modes: str) -> None:
         wait_until(lambda: list_remedies().keys() == set(modes), lambda: f"{modes} in {list_remedies()}", 60)
@@ -58,5 +59,5 @@ def test_issues_match_real_connections_in_every_publish_mode(tmp_path: Path) -> 
         shell.run("nft 'add table inet t; add chain inet t c { type filter hook forward priority 0; policy drop; }'")
         wait_until_blocked("ingress", "host", "nft")
         shell.run("nft add rule inet t c ct state established accept")
-        shell.run("\n".join(each.split("`")[1] for each in list_remedies().values()))
+        shell.run("\n".join(each[0]["argv"][-1] for each in list_remedies().values()))
         wait_until_blocked()

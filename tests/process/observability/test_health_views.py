@@ -14,8 +14,8 @@ import pytest
 
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import Remedy, get_remedy
 from tests.support.nodes.faulty_cluster import FaultyCluster, Views, faulty_cluster
-from tests.support.nodes.remedies import list_suggested_commands
 from tests.support.third_party import docker_engine
 from tests.support.waiting import scaled, wait_until
 
@@ -378,8 +378,8 @@ def wait_for_all(cluster: FaultyCluster, faults: Sequence[Fault], check: Callabl
     wait_until(poll, lambda: "\n".join([check.__name__, *(f"{key}: {text}" for key, text in errors.items())]), 120)
 
 
-def follow_remedy(cluster: FaultyCluster, fault: Fault, remedy: str) -> None:
-    commands = [" ".join(each) for each in list_suggested_commands(remedy)]
+def follow_remedy(cluster: FaultyCluster, fault: Fault, remedy: Remedy) -> None:
+    commands = [" ".join(each.argv[1:]) for each in remedy.commands if each.argv[0] == "swarmctl"]
     for command in commands:
         if command.startswith(READ_ONLY_COMMANDS):
             cluster.run_command(command, fault.name)
@@ -398,7 +398,7 @@ def test_views_agree_on_cause_and_remedy_clears_issue(cluster: FaultyCluster, fa
         assert views.get_dashboard_row(fault.name)["running"] == views.get_dashboard_row(fault.name)["desired"]
 
     def read_remedy(fault: Fault, views: Views) -> None:
-        remedies[fault.name] = find_root_cause(fault, views).remedy
+        remedies[fault.name] = get_remedy(find_root_cause(fault, views))
 
     with cluster.start_round():
         for fault in faults:

@@ -27,10 +27,10 @@ http.server.HTTPServer(("", int(os.environ["PORT"])), http.server.BaseHTTPReques
 
 
 def wait_for_issue(node: SwarmNode, text: str) -> str:
-    """Wait until an issue has this text, and return the output of ``why``."""
+    """Wait until an issue has this text, and return the output of ``why --json``."""
     with node.client() as client:
         wait_until(lambda: any(text in each.text for each in client.issues.list()), f"an issue has {text!r}")
-    return node.swarmctl("why")
+    return node.swarmctl("why", "--json")
 
 
 def run_suggestion(node: SwarmNode, output: str, start: str) -> str:
@@ -55,7 +55,7 @@ def test_http_5xx_responses_are_reported_as_issues_for_both_http_and_tcp_ports(t
                 return {each.name for each in client.issues.list() if "5xx" in each.text} == set(ports)
 
             wait_until(are_both_reported, "both services are reported")
-        assert "code 501" in run_suggestion(node, node.swarmctl("why", "api"), "logs")
+        assert "code 501" in run_suggestion(node, node.swarmctl("why", "--json", "api"), "logs")
 
 
 @pytest.mark.system
@@ -93,6 +93,7 @@ def test_manager_failure_triggers_one_alert_and_suggested_commands_repair_cluste
             assert "as a result: db.1 waits for node m1" in text
             assert "as a result: one more manager failure loses the quorum" in text
         assert len(list_alerts()) == 1
+        output = node.swarmctl("why", "--json")
         run_suggestion(node, output, "volume restore")
         run_suggestion(node, output, "node rm")
         run_suggestion(node, wait_for_issue(node, "has 2 managers"), "node promote")

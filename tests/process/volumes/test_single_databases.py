@@ -111,7 +111,7 @@ def check_backups(node: SwarmNode, tmp_path: Path, data: str) -> None:
     assert "warning: the snapshot is not consistent: it has the files of a running PostgreSQL database" in output
     assert "the snapshot is not consistent" in run(node, "volume", "backups", volume)
     assert "the snapshot is not consistent" in run(node, "volume", "test-restore", volume, code=1)
-    [remedy] = (each for each in list_suggested_commands(run(node, "why", code=None)) if "--stop" in each)
+    [remedy] = (each for each in list_suggested_commands(node.swarmctl("why", "--json")) if "--stop" in each)
 
     run(node, "service", "scale", "shop_db=0")
     remove = ("-s", node.control_socket, "volume", "rm", "--force", "--node", node.name, volume)

@@ -102,15 +102,15 @@ def test_rollback_keeps_persistent_paths(earlier: tuple[str, ...]) -> None:
 
 def test_remedy_keeps_existing_entries_and_is_relative_to_workspace_member() -> None:
     spec = build_spec("uploads", line="cd apps/api\nserve")
-    assert model.format_database_remedy(spec, ["apps/api/my db"]) == (
+    assert model.format_database_remedy(spec, ["apps/api/my db"]).text == (
         "run `swarmctl env set shop 'PERSISTENT_PATHS=uploads,file:my db' && swarmctl deploy`"
     )
 
 
 def test_remedy_never_hides_code_of_container() -> None:
     spec = build_spec(driver="docker")
-    assert "PERSISTENT_PATHS=/app/data &&" in model.format_database_remedy(spec, ["/app/data/a.db"])
-    assert model.format_database_remedy(spec, ["/app/a.db"]).startswith("configure the application")
+    assert "PERSISTENT_PATHS=/app/data &&" in model.format_database_remedy(spec, ["/app/data/a.db"]).text
+    assert model.format_database_remedy(spec, ["/app/a.db"]).text.startswith("configure the application")
     assert not model.find_entry_for_database(replace(spec.task, driver="process"), "a,b.db")
 
 

@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import json
+import re
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -18,12 +22,12 @@ from msgspec.structs import replace
 from swarmbus.cli.framework.command_registry import build_command_parser, list_command_groups
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.blocking import LoopThread
-from swarmbus.dispatcher.core.health import why
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.model.specs import CronSchedule, Dependency, ReplicatedJob, UpdateConfig
 from swarmbus.kit.model.states import Availability, FailureAction, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.nodes.remedies import list_suggested_commands
+from tests.support.paths import ROOT
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.support.simulated.simulated_control import methods_of
 from tests.unit.dispatcher.test_issue_causes import CRASH, NEVER, constrained_task
@@ -172,7 +176,11 @@ def test_commands_suggested_by_why_command_succeed_and_resolve_issue(
 
     with serve_cluster(break_cluster, socket) as swarm:
         objects = (*swarm.state.services, *swarm.state.nodes)
-        commands = list_suggested_commands(swarmctl("why") + "".join(swarmctl("why", each) for each in objects))
+        queries = [("why",), *(("why", each) for each in objects)]
+        outputs = [swarmctl(*each, "--json") for each in queries]
+    for output in outputs:
+        json.loads(output, object_hook=check_text_shows_commands)
+    commands = list_suggested_commands(*outputs)
     assert expected.split() in commands
     for command in commands:
         if not any(command[: len(prefix)] == prefix for prefix in NEEDS_AGENTS):
@@ -180,24 +188,25 @@ def test_commands_suggested_by_why_command_succeed_and_resolve_issue(
                 # Waiting needs a watch stream, which the simulated cluster doesn't have.
                 swarmctl(*command, *(["--detach"] if command[1] in {"update", "rollback"} else []))
                 if command == expected.split():
-                    assert command not in list_suggested_commands(swarmctl("why"))
+                    assert command not in list_suggested_commands(swarmctl("why", "--json"))
 
 
-def list_commands_in_source() -> list[list[str]]:
-    """Return the commands in the strings of the diagnosis code, with a sample for each inserted value."""
-    root, texts = Path(why.__file__).parent, set()
-    control = root.with_name("control")
-    for path in (*root.glob("*.py"), control / "certificate_orders.py", *control.glob("backup_*.py")):
-        fragments: set[ast.AST] = set()
-        for node in ast.walk(ast.parse(path.read_text())):
-            if node in fragments:
-                continue
-            if isinstance(node, ast.JoinedStr):
-                fragments.update(each for each in node.values if isinstance(each, ast.Constant))
-                texts.add("".join(str(each.value) if isinstance(each, ast.Constant) else "x" for each in node.values))
-            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and "``" not in node.value:
-                texts.add(node.value)
-    return list_suggested_commands("\n".join(sorted(text for text in texts if text.count("`") % 2 == 0)))
+def check_text_shows_commands(fields: dict[str, Any]) -> dict[str, Any]:
+    """Fail if a remedy has lost a command, as in an f-string."""
+    lines = {shlex.join(each["argv"]) for each in fields.get("commands", ()) if each["argv"][0] == "swarmctl"}
+    assert lines == set(re.findall(r"`(swarmctl [^`]+)`", fields.get("remedy", "")))
+    return fields
+
+
+def list_commands_in_source() -> Iterator[list[str]]:
+    """Yield the arguments of each remedy's swarmctl command, with a sample for each inserted value."""
+    sources = (path.read_text() for path in (ROOT / "services").rglob("*.py"))
+    for source in (each for each in sources if "status.remedy import" in each):
+        for node in ast.walk(ast.parse(source)):
+            match node:
+                case ast.Call(func=ast.Name(id="swarmctl"), args=[ast.Constant(value=str(start)), *others]):
+                    required = (each for each in others if not isinstance(each, ast.Starred))
+                    yield [*start.split(), *(str(x.value) if isinstance(x, ast.Constant) else "1" for x in required)]
 
 
 def test_every_command_in_remedies_is_accepted_by_parser() -> None:
@@ -206,8 +215,8 @@ def test_every_command_in_remedies_is_accepted_by_parser() -> None:
         for group in list_command_groups()
         for parser in (build_command_parser(group, command) for command in group.load_commands())
     }
-    commands = list_commands_in_source()
-    assert len(commands) > 20
+    commands = list(list_commands_in_source())
+    assert len(commands) > 80
     for command in commands:
         length = 2 if tuple(command[:2]) in parsers else 1
         parsers[tuple(command[:length])].parse_args(command[length:])

@@ -1,20 +1,26 @@
-"""Extracts the commands that ``swarmctl why`` suggests, so that tests can run them as printed."""
+"""Reads the commands that ``swarmctl why`` suggests, so that tests can run them."""
 
 from __future__ import annotations
 
+import json
 import os
 import pty
-import re
 import shlex
 import subprocess
+from typing import Any
 
+from swarmbus.kit.model.status.remedy import CommandKind
 from tests.support.nodes.swarm import SWARMCTL, SwarmNode, clean_environment
 from tests.support.paths import ROOT
 
 
-def list_suggested_commands(output: str) -> list[list[str]]:
-    """Return the arguments of each distinct swarmctl command in the output, in order."""
-    return [shlex.split(each) for each in dict.fromkeys(re.findall(r"`swarmctl ([^`]+)`", output))]
+def list_suggested_commands(*outputs: str) -> list[list[str]]:
+    """Return the arguments of each distinct command that can run as is, given outputs of ``why --json``."""
+    objects: list[dict[str, Any]] = []
+    for output in outputs:
+        json.loads(output, object_hook=objects.append)
+    commands = (tuple(each["argv"][1:]) for each in objects if each.get("kind") == CommandKind.READY)
+    return [list(each) for each in dict.fromkeys(commands)]
 
 
 def run_on_terminal(node: SwarmNode, command: str, reply: str) -> str:

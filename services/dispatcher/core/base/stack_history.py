@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import Remedy
 from swarmbus.kit.state.view import StoreView
 
 
@@ -46,7 +47,7 @@ class StackHistory:
         """Describe the deployment that a service's failed update waits for, or return an empty string."""
         return ""
 
-    def format_rollback_command(self, view: StoreView, service: Service) -> str | None:
+    def format_rollback_command(self, view: StoreView, service: Service) -> Remedy | None:
         """Return the command that undoes a service's last update, or an empty string if no command does.
 
         Return None if no deployment is responsible for the update.

@@ -8,10 +8,13 @@ from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.networking.ingress import WILDCARD, get_acme_hosts_by_secret
 from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, max_acme_order_bytes
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import Placeholder, swarmctl
 from swarmbus.kit.state.view import StoreView
 
-SET_ACME_SERVER_COMMAND = "swarmctl cluster update --acme-directory URL --acme-contact ADDRESS"
-SET_DNS_DRIVER_COMMAND = "swarmctl cluster update --acme-dns-driver DRIVER"
+SET_ACME_SERVER_COMMAND = swarmctl(
+    "cluster update --acme-directory", Placeholder("URL"), "--acme-contact", Placeholder("ADDRESS"), backticks=False
+)
+SET_DNS_DRIVER_COMMAND = swarmctl("cluster update --acme-dns-driver", Placeholder("DRIVER"), backticks=False)
 
 
 def has_acme_server(view: StoreView) -> bool:

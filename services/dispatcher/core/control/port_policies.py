@@ -46,7 +46,7 @@ def find_invalid_policy_data(view: StoreView, spec: ServiceSpec, before: Service
         if found is not None and (noun, name) not in known and found.spec.data != PLACEHOLDER_DATA:
             known.add((noun, name))
             if reason := _describe_invalid_data(found, found.spec.data):
-                yield Problem(path=path, reason=reason, value=name, hint=HTPASSWD_HINT if noun == "secret" else "")
+                yield Problem(path=path, reason=reason, value=name, hint=HTPASSWD_HINT.text if noun == "secret" else "")
 
 
 def check_rotated_policy_data(view: StoreView, old: Secret | Config, data: bytes) -> None:
@@ -54,7 +54,7 @@ def check_rotated_policy_data(view: StoreView, old: Secret | Config, data: bytes
     get_names = get_basic_auth_secret_names if isinstance(old, Secret) else get_error_page_config_names
     user = next((each for each in view.services.values() if old.name.lower() in get_names(each.spec)), None)
     if user is not None and (reason := _describe_invalid_data(old, data)):
-        raise InvalidArgument.at("data", reason, hint=HTPASSWD_HINT if isinstance(old, Secret) else "")
+        raise InvalidArgument.at("data", reason, hint=HTPASSWD_HINT.text if isinstance(old, Secret) else "")
 
 
 def _iter_policy_objects(view: StoreView, spec: ServiceSpec) -> Iterator[tuple[str, str, str, Secret | Config | None]]:

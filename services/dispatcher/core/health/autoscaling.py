@@ -26,6 +26,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN, format_count
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.scaling_syntax import format_replica_range, format_target_value
 from swarmbus.kit.model.syntax.time_format import format_age, format_time_ago
 from swarmbus.kit.model.workloads.scaling import CPU, get_desired_replicas, with_replica_range
@@ -126,9 +127,9 @@ def find_scaling_problems(
         since = max(target.valid_at, scaler.load.tracked_at)
         if reading.problem and now - since >= NO_METRIC_S:
             state = f"stays at {format_count(scaler.replicas, 'replica')}" if scaler.replicas else "stays asleep"
-            remedy = (
-                f"make sure that {source} runs, or set the command with "
-                f"`swarmctl service update --metric-add {name}=COMMAND {source}`"
+            remedy = suggest(
+                f"make sure that {source} runs, or set the command with ",
+                swarmctl("service update --metric-add", Placeholder(f"{name}=COMMAND"), source),
             )
             waits_for = f"a value: metric {metric} {reading.problem}"
             yield ScalingProblem(
@@ -143,12 +144,12 @@ def _describe_maximum(view: PlannerView, service: Service, scaler: ServiceScaler
     minimum, maximum = scaler.autoscale.min_replicas, scaler.autoscale.max_replicas
     needed = max(maximum + 1, ceil(round(scaler.average_demand, 1)))
     suggested = min(needed, 2 * maximum)  # An overloaded service's backlog overstates its need.
-    remedy = f"run `swarmctl service scale {service.name}={minimum}..{suggested}`"
+    remedy = suggest("run ", swarmctl("service scale", f"{service.name}={minimum}..{suggested}"))
     try:
         larger = replace(service, spec=with_replica_range(service.spec, minimum, suggested))
         check_object_within_quota(view, view.services.get(service.id), larger)
     except FailedPrecondition:
-        remedy = f"free up or raise the stack's quota (see `swarmctl quota ls`), and then {remedy}"
+        remedy = suggest("free up or raise the stack's quota (see ", swarmctl("quota ls"), "), and then ", remedy)
     state = f"is at its maximum of {format_count(maximum, 'replica')}"
     waits_for = f"a higher maximum: its load needs {needed} replicas"
     return ScalingProblem(
@@ -169,13 +170,13 @@ def _describe_failed_wake(
     tasks = [task for task in view.tasks_of_service(service.id).values() if is_task_active(task)]
     cause = next((found for task in tasks if (found := diagnose_task(view, task, placements, now)) is not None), None)
     if cause is not None:
-        waits_for, remedy = cause.waits_for, cause.remedy
+        waits_for, remedy = cause.waits_for, get_remedy(cause)
     else:
         is_running = any(task.status.state is TaskState.RUNNING for task in tasks)
-        waits_for, remedy = ("its task to accept connections" if is_running else "a running task"), ""
+        waits_for, remedy = ("its task to accept connections" if is_running else "a running task"), NO_REMEDY
     timeouts_s = (get_wake_timeout_s(port.ingress) for port in list_served_ports(service.spec) if port.target_port)
     state = f"did not wake within {min(timeouts_s, default=WAKE_TIMEOUT_S):g}s"
-    remedy = remedy or f"find the cause with {format_logs_command(service)}"
+    remedy = remedy or suggest("find the cause with ", format_logs_command(service))
     finding = _build_finding(service, state, waits_for, timed_out_at, remedy)
     yield ScalingProblem(
         name="wake",
@@ -185,5 +186,5 @@ def _describe_failed_wake(
     )
 
 
-def _build_finding(service: Service, state: str, waits_for: str, since: float, remedy: str) -> Issue:
-    return Issue(about=f"service {service.name}", state=state, waits_for=waits_for, since=since, remedy=remedy)
+def _build_finding(service: Service, state: str, waits_for: str, since: float, remedy: Remedy) -> Issue:
+    return Issue(about=f"service {service.name}", state=state, waits_for=waits_for, since=since, **remedy.fields)

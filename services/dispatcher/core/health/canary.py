@@ -13,6 +13,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.remedy import Remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.workloads.canary import get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 
@@ -20,9 +21,11 @@ REPORTS_MISSING_S = 30.0
 """A gateway is reported as holding up a step when its reports are missing for this much of the step."""
 
 
-def format_canary_commands(service: Service) -> str:
+def format_canary_commands(service: Service) -> Remedy:
     name = service.name
-    return f"run `swarmctl service promote {name}` to continue, or `swarmctl service abort {name}` to roll back"
+    return suggest(
+        "run ", swarmctl("service promote", name), " to continue, or ", swarmctl("service abort", name), " to roll back"
+    )
 
 
 def find_canary_stall(view: PlannerView, service: Service, loop: CanaryLoop | None, now: float) -> Iterator[Issue]:
@@ -32,15 +35,19 @@ def find_canary_stall(view: PlannerView, service: Service, loop: CanaryLoop | No
         return
     reporting, outdated = loop.list_gateways(view, service)
     if not reporting:
-        remedy = f"upgrade {_format_nodes(view, outdated)}" if outdated else "add a node that serves its ports"
+        remedy = (
+            suggest(f"upgrade {_format_nodes(view, outdated)}")
+            if outdated
+            else suggest("add a node that serves its ports")
+        )
         waits_for = "a gateway that can send traffic to the canary"
     elif not step.is_manual and (lagging := observation.list_lagging_gateways(reporting, REPORTS_MISSING_S, now)):
-        remedy = "run `supervisor doctor` there"
+        remedy = suggest("run ", host_command("supervisor doctor"), " there")
         waits_for = f"traffic reports from {_format_nodes(view, lagging)}: a canary step counts only reported time"
     else:
         return
-    remedy += f"; or {format_canary_commands(service)}"
-    yield Issue(about=f"service {service.name}", state="canary stalled", waits_for=waits_for, remedy=remedy)
+    remedy = suggest(remedy, "; or ", format_canary_commands(service))
+    yield Issue(about=f"service {service.name}", state="canary stalled", waits_for=waits_for, **remedy.fields)
 
 
 def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None, now: float) -> Iterator[str]:

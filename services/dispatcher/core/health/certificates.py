@@ -25,6 +25,7 @@ from swarmbus.kit.model.networking.ingress import (
 from swarmbus.kit.model.objects import Secret, Service, get_stack_name
 from swarmbus.kit.model.security.certificates import parse_validity_period
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.state.view import StoreView
 
 EXPIRY_WARNING_S = 14 * 86400.0
@@ -57,17 +58,17 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
         if order is None and secret in secrets:
             continue
         if not has_acme_server(view):
-            why, remedy = ": no ACME server is configured", f"configure one: {SET_ACME_SERVER_COMMAND}"
+            why, remedy = ": no ACME server is configured", suggest("configure one: ", SET_ACME_SERVER_COMMAND)
         elif not has_acme_challenge_for_hosts(view, hosts):
-            why, remedy = ": no DNS driver is configured", f"configure one: {SET_DNS_DRIVER_COMMAND}"
+            why, remedy = ": no DNS driver is configured", suggest("configure one: ", SET_DNS_DRIVER_COMMAND)
         elif order is None or not order.problem:
-            why, remedy = ", which is being ordered", ""
+            why, remedy = ", which is being ordered", NO_REMEDY
         else:
             at = datetime.fromtimestamp(order.not_before, UTC).strftime("%H:%M:%S UTC")
             again = f"the next attempt is at {at}" if order.not_before > now else "a retry is in progress"
             why = f"; the last attempt failed: {order.problem}"
-            remedy = f"{_suggest_acme_challenge_fix(hosts)}; {again}"
-        yield secret, Issue(about=about, state=state, waits_for=subject + why, remedy=remedy)
+            remedy = suggest(f"{_suggest_acme_challenge_fix(hosts)}; {again}")
+        yield secret, Issue(about=about, state=state, waits_for=subject + why, **remedy.fields)
 
 
 def _suggest_acme_challenge_fix(hosts: Iterable[str]) -> str:
@@ -94,14 +95,16 @@ def find_certificate_issues(context: IssueContext, service: Service) -> Iterator
         if existing is None or not (expires_at := _expiry_time_if_imminent(existing, context.now)):
             if finding is not None and finding.remedy:
                 severity = BAD if existing is None else WARN
-                yield _build_certificate_issue(service, secret, severity, format_finding(finding), finding.remedy)
+                yield _build_certificate_issue(service, secret, severity, format_finding(finding), get_remedy(finding))
         else:
-            remedy = f"run `swarmctl secret rotate {existing.name} FILE` with a new certificate"
+            remedy = suggest(
+                "run ", swarmctl("secret rotate", existing.name, Placeholder("FILE")), " with a new certificate"
+            )
             why = "" if finding is None else f", and waits for {finding.waits_for}"
             text = f"{subject} {describe_expiry(expires_at, context.now)}{why}"
             severity = WARN if expires_at > context.now else BAD
             yield _build_certificate_issue(
-                service, secret, severity, text, remedy if finding is None else finding.remedy
+                service, secret, severity, text, remedy if finding is None else get_remedy(finding)
             )
 
 
@@ -111,7 +114,7 @@ def _expiry_time_if_imminent(secret: Secret, now: float) -> float:
     return at if at and at - now < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (at - not_before)) else 0.0
 
 
-def _build_certificate_issue(service: Service, secret: str, severity: str, text: str, remedy: str) -> Issue:
+def _build_certificate_issue(service: Service, secret: str, severity: str, text: str, remedy: Remedy) -> Issue:
     return Issue(
         kind="certificate",
         id=secret,
@@ -119,6 +122,6 @@ def _build_certificate_issue(service: Service, secret: str, severity: str, text:
         stack=get_stack_name(service),
         severity=severity,
         text=text,
-        remedy=remedy,
+        **remedy.fields,
         service_id=service.id,
     )

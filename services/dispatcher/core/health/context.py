@@ -30,6 +30,7 @@ from swarmbus.kit.model.objects import Node, Secret, Service, get_stack_name
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_conditions import is_engine_down
 from swarmbus.kit.model.status.node_status_messages import expected_by
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy
 from swarmbus.kit.state.state import StoreState
 
 ResultT = TypeVar("ResultT")
@@ -131,7 +132,14 @@ def format_finding(finding: Issue) -> str:
 
 
 def build_service_issue(
-    kind: str, service: Service, severity: str, text: str, name: str = "", *, since: float = 0.0, remedy: str = ""
+    kind: str,
+    service: Service,
+    severity: str,
+    text: str,
+    name: str = "",
+    *,
+    since: float = 0.0,
+    remedy: Remedy = NO_REMEDY,
 ) -> Issue:
     """Return an issue of a service. ``name`` distinguishes it from the service's other issues of this kind."""
     return Issue(
@@ -142,11 +150,11 @@ def build_service_issue(
         severity=severity,
         since=since,
         text=text,
-        remedy=remedy,
+        **remedy.fields,
     )
 
 
 def report_finding(kind: str, service: Service, severity: str, finding: Issue, name: str = "") -> Issue:
     """Return the issue of a service whose finding needs attention."""
     issue = build_service_issue(kind, service, severity, format_finding(finding), name)
-    return replace(issue, since=finding.since, remedy=finding.remedy, task=finding.failed_task)
+    return replace(issue, since=finding.since, **get_remedy(finding).fields, task=finding.failed_task)

@@ -11,6 +11,7 @@ from swarmbus.kit.model.firewall.blocked_ports import BlockedPort, depends_on_ta
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.status.health_summary import WARN
+from swarmbus.kit.model.status.remedy import suggest
 
 PORTS_MAX = 20
 """The number of a service's blocked ports or ranges that are reported."""
@@ -20,7 +21,7 @@ _IF_DELIBERATE = "if the port is meant to be closed there, publish it with the o
 def find_firewall_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     """A port that is open to some sources, or on another node, is no issue. No issue delays a deployment."""
     for each in filter(_is_unreachable, _list_blocked_ports(context, service)):
-        remedy = each.remedy if depends_on_task_nodes(service.spec) else f"{each.remedy}; {_IF_DELIBERATE}"
+        remedy = each.remedy if depends_on_task_nodes(service.spec) else suggest(each.remedy, f"; {_IF_DELIBERATE}")
         name = "-".join(("firewall", each.ports, *each.block.tools)).replace(" ", "-")
         yield build_service_issue("port", service, WARN, f"service {service.name}: {each.text}", name, remedy=remedy)
 

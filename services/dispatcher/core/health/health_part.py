@@ -10,6 +10,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy
 from swarmbus.kit.model.task_declarations import SystemTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
@@ -45,7 +46,7 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
     describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()
     """Returns the notes that ``why`` shows for a service, with or without issues."""
-    suggest_database: Callable[[StoreView, Service], str] = lambda view, service: ""
+    suggest_database: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY
     """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
     was_job_rolled_back: Callable[[IssueContext, Service], bool] = lambda context, service: False
     """Returns whether a one-time service's stack was rolled back after its last change, which left it as it was."""

@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Overlap
 from swarmbus.kit.model.status.issues import Issue, as_final
+from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 
 OVERRUN_MIN_S, OVERRUN_MAX_S = 600.0, 3600.0
@@ -70,6 +71,10 @@ def diagnose_overrunning_job(view: PlannerView, service: Service, now: float) ->
             state="skips its scheduled runs",
             waits_for=f"run {run.iteration} to finish, which blocks the following scheduled runs",
             since=overdue_at,
-            remedy=f"check {format_logs_command(service)}; if the run is stuck, replace it with "
-            f"{format_restart_command(service)}",
+            **suggest(
+                "check ",
+                format_logs_command(service),
+                "; if the run is stuck, replace it with ",
+                format_restart_command(service),
+            ).fields,
         )

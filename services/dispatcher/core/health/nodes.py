@@ -51,6 +51,7 @@ from swarmbus.kit.model.status.node_status_messages import (
     format_node_state,
     has_duplicate_identity,
 )
+from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 
@@ -62,7 +63,9 @@ LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     member, status, about = find_raft_member(context.raft, node.id), node.status, f"node {node.name or node.id}"
     if has_duplicate_identity(node):
-        yield _build_node_issue("node", node, BAD, status.since, f"{about}: {status.message}", DUPLICATE_NODE_HINT)
+        yield _build_node_issue(
+            "node", node, BAD, status.since, f"{about}: {status.message}", suggest(DUPLICATE_NODE_HINT)
+        )
     elif is_node_down(node):
         text = f"{about} is {status.state.name.lower()}" + (f" ({status.message})" if status.message else "")
         yield _build_node_issue("node", node, BAD, status.since, text, _suggest_down_node_fix(context, node))
@@ -70,20 +73,27 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
         # Report an unreachable manager as the same issue as a down node, because Raft detects a dead manager before the
         # node's heartbeat expires.
         text = f"{about} is unreachable for the other managers"
-        remedy = f"check that the node is running, and that the other managers can connect to {member.raft_addr}"
+        remedy = suggest(
+            f"check that the node is running, and that the other managers can connect to {member.raft_addr}"
+        )
         disk = _find_full_state_disk_issue(context, node)
-        issue = _build_node_issue("node", node, BAD, 0.0, text, disk.remedy if disk else remedy)
+        issue = _build_node_issue("node", node, BAD, 0.0, text, get_remedy(disk) if disk else remedy)
         yield replace(issue, caused_by=disk.key if disk else "")
     elif is_cert_renewal_overdue(node, context.now) and not node.status.archived:
         expires_at = node.certificate.not_after
         text = f"the certificate of {about} {describe_expiry(expires_at, context.now)}, and the node has not renewed it"
         severity = WARN if expires_at > context.now else BAD
         yield _build_node_issue(
-            "certificate", node, severity, 0.0, text, "run `supervisor doctor` on that host to find the cause"
+            "certificate",
+            node,
+            severity,
+            0.0,
+            text,
+            suggest("run ", host_command("supervisor doctor"), " on that host to find the cause"),
         )
     for finding in why_write_rejected(context.view, node, context.rejections):
         if finding.needs_user:
-            yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), finding.remedy)
+            yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), get_remedy(finding))
     if is_engine_down(node):
         yield _build_engine_issue(node)
     if not is_node_down(node):
@@ -98,7 +108,7 @@ def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue
         networks = (context.state.networks.get(each.network_id) for task in tasks for each in task.networks)
         if any(each and is_overlay(each) and not each.spec.internal for each in networks):
             name, (problem, remedy) = node.name or node.id, explain_blocked_forwarding(chain)
-            text, remedy = f"node {name}: {problem}", f"as root on {name}, run: {remedy}"
+            text, remedy = f"node {name}: {problem}", suggest(f"as root on {name}, run: ", remedy)
             issue = _build_node_issue("node", node, WARN, 0.0, text, remedy)
             yield replace(issue, id=f"{node.id}:firewall-{chain.replace(' ', '-')}")
 
@@ -118,20 +128,23 @@ def find_condition_issue(context: IssueContext, node_ids: Iterable[NodeId | None
 def _build_engine_issue(node: Node) -> Issue:
     name = node.name or node.id
     text = f"node {name} can't run containers: Docker isn't running or doesn't respond"
-    remedy = (
-        f"start Docker on {name}, such as with `systemctl start docker`. If you uninstalled it, add the line docker "
-        "to the file blocked-drivers in the node's state directory"
+    remedy = suggest(
+        f"start Docker on {name}, such as with ",
+        host_command("systemctl start docker"),
+        ". If you uninstalled it, add the line docker to the file blocked-drivers in the node's state directory",
     )
     return replace(_build_node_issue("node", node, BAD, 0.0, text, remedy), id=f"{node.id}:engine")
 
 
-def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
+def _suggest_down_node_fix(context: IssueContext, node: Node) -> Remedy:
     """Return the remedy for a node that is down. The conditions mirror those of ``remove_node``."""
     view, member = context.view, find_raft_member(context.raft, node.id)
     name = format_node_reference(view, node.id)
     if member is not None and member.reachability is Reachability.REACHABLE:
-        return (
-            f"its manager still responds, but its agent does not: run `supervisor doctor` on {name} to find the cause"
+        return suggest(
+            "its manager still responds, but its agent does not: run ",
+            host_command("supervisor doctor"),
+            f" on {name} to find the cause",
         )
     start = f"start {name} again. If it is permanently lost, "
     volumes = describe_volumes_lost_with_node(view, node.id, omits_replicated=True)
@@ -140,17 +153,20 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
         losses.append("the backups that it stores")
     if not losses:
         needs_force = member is not None or describe_volumes_lost_with_node(view, node.id)
-        return f"{start}run `swarmctl node rm {'--force ' if needs_force else ''}{name}`"
+        return suggest(f"{start}run ", swarmctl("node rm", *(["--force"] if needs_force else []), name))
     first = "restore its volumes from their backups first, if they have any. Then " if volumes else ""
-    return f"{start}{first}run `swarmctl node rm --force {name}`, which abandons {' and '.join(losses)}"
+    return suggest(f"{start}{first}run ", swarmctl("node rm --force", name), f", which abandons {' and '.join(losses)}")
 
 
 def _find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     was_full = NodeCondition.DISK_FULL in get_node_conditions(node)
     text = f"node {node.name or node.id} is low on disk space"
-    remedy = (
-        "free up disk space on the node: `swarmctl volume ls` shows volume sizes; if the node runs Docker, "
-        "`docker system df` shows the engine's usage"
+    remedy = suggest(
+        "free up disk space on the node: ",
+        swarmctl("volume ls"),
+        " shows volume sizes; if the node runs Docker, ",
+        host_command("docker system df"),
+        " shows the engine's usage",
     )
     disks = context.disks.get(node.id, ())
     low = [each for each in disks if each.free_bytes < min(LOW_SPACE_FRACTION * each.size_bytes, LOW_SPACE_BYTES)]
@@ -174,9 +190,9 @@ def describe_expiry(at: float, now: float) -> str:
     return f"{'expires' if at > now else 'expired'} on {datetime.fromtimestamp(at, UTC):%Y-%m-%d at %H:%M UTC}"
 
 
-def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: str) -> Issue:
+def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: Remedy) -> Issue:
     return Issue(
-        kind=kind, id=node.id, name=node.name or node.id, severity=severity, since=since, text=text, remedy=remedy
+        kind=kind, id=node.id, name=node.name or node.id, severity=severity, since=since, text=text, **remedy.fields
     )
 
 
@@ -186,10 +202,12 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
     tasks = [task for task in live if not is_standalone_container_task(view, task)]
     if node.backed_up_at is not None:
-        remedy = (
-            f"join the host with its state directory, or run `swarmctl node rm {node.id}` if it is permanently lost"
+        remedy = suggest(
+            "join the host with its state directory, or run ",
+            swarmctl("node rm", node.id),
+            " if it is permanently lost",
         )
-        yield Issue(about=name, state=state, waits_for="its host to join the restored cluster", remedy=remedy)
+        yield Issue(about=name, state=state, waits_for="its host to join the restored cluster", **remedy.fields)
     elif node.status.state is not NodeState.READY:
         message = f" ({node.status.message})" if node.status.message else ""
         yield Issue(
@@ -201,14 +219,16 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
         )
     if node.spec.availability is Availability.DRAIN and tasks:
         waits_for = f"{len(tasks)} tasks to move off the node"
-        remedy = f"run `swarmctl node ps {format_node_reference(view, node.id)}` to see the remaining tasks"
-        yield Issue(about=name, state=state, waits_for=waits_for, remedy=remedy)
+        remedy = suggest(
+            "run ", swarmctl("node ps", format_node_reference(view, node.id)), " to see the remaining tasks"
+        )
+        yield Issue(about=name, state=state, waits_for=waits_for, **remedy.fields)
     elif node.spec.availability is not Availability.ACTIVE:
         yield Issue(
             about=name,
             state=state,
             waits_for=f"user action: the node accepts no tasks because it is {describe_node_outage(node)}",
-            remedy=f"run `swarmctl node activate {format_node_reference(view, node.id)}`",
+            **suggest("run ", swarmctl("node activate", format_node_reference(view, node.id))).fields,
         )
     if not can_node_keep_tasks(node):
         yield from _diagnose_pinned_volumes(view, node, placements, now)
@@ -234,5 +254,5 @@ def _diagnose_pinned_volumes(
             about=f"service {service.name}",
             state=DIRECTORY_UNREACHABLE,
             waits_for=f"a node that has its data in {directory.path}, which it last used on {node.name}",
-            remedy=suggest_directory_fix(directory.path, node.name),
+            **suggest_directory_fix(directory.path, node.name).fields,
         )

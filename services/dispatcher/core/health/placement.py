@@ -43,6 +43,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.issues import NearestMiss, PlacementFailure
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.status.remedy import Remedy, host_command, join_remedies, suggest, swarmctl
 from swarmbus.kit.state.view import get_node_name
 
 GIB = 1 << 30
@@ -114,9 +115,11 @@ class PlacementAnalyzer:
             PlacementFailure(
                 reason=reason.format_message(counts[reason], group),
                 nodes=counts[reason],
-                remedy=_suggest_node_return(self._view, absent)
-                if absent and reason.passes is filters.filter_ready_nodes
-                else _suggest_placement_fix(reason, group, has_choice=node_id is None),
+                **(
+                    _suggest_node_return(self._view, absent)
+                    if absent and reason.passes is filters.filter_ready_nodes
+                    else _suggest_placement_fix(reason, group, has_choice=node_id is None)
+                ).fields,
             )
             for reason in sorted(counts, key=rank_reason)
         )
@@ -175,12 +178,12 @@ def describe_node_outage(node: Node) -> str:
     return " and ".join(filter(None, (state, availability)))
 
 
-def _suggest_node_return(view: PlannerView, node: Node) -> str:
+def _suggest_node_return(view: PlannerView, node: Node) -> Remedy:
     name = format_node_reference(view, node.id)
-    steps = [] if node.status.state is NodeState.READY else [f"start {name} again"]
+    steps = [] if node.status.state is NodeState.READY else [suggest(f"start {name} again")]
     if node.spec.availability is not Availability.ACTIVE:
-        steps.append(f"run `swarmctl node activate {name}`")
-    return f"{', then '.join(steps)}, or add another suitable node"
+        steps.append(suggest("run ", swarmctl("node activate", name)))
+    return suggest(join_remedies(", then ", steps), ", or add another suitable node")
 
 
 def _describe_unmet_requirements(
@@ -229,10 +232,10 @@ def _suggest_constraint_fix(group: SchedulingGroup) -> str:
     return "label a node to satisfy" if is_labeled else "add a node that satisfies"
 
 
-def _suggest_placement_fix(reason: NodeRejectionReason, group: SchedulingGroup, *, has_choice: bool) -> str:
+def _suggest_placement_fix(reason: NodeRejectionReason, group: SchedulingGroup, *, has_choice: bool) -> Remedy:
     """Return the remedy for a failed filter. ``has_choice`` is false if the task is bound to one node."""
     constraints = ", ".join(f"{each.key}{each.operator.value}{each.value}" for each in group.constraints)
-    remedies: dict[filters.Filter, str] = {
+    remedies: dict[filters.Filter, Remedy | str] = {
         filters.filter_ready_nodes: "restart the nodes that are down, or set their availability to active",
         filters.filter_by_capacity: "reduce the reservations, remove other tasks, or add nodes"
         if has_choice
@@ -244,6 +247,8 @@ def _suggest_placement_fix(reason: NodeRejectionReason, group: SchedulingGroup, 
         filters.is_below_max: f"add nodes, or allow more than {group.max_replicas} tasks of the service per node",
         filters.filter_by_cluster_volumes: "create the volumes, allow more tasks to share them, or wait for other tasks to release them",
         filters.filter_by_affinity: "change affinity or anti-affinity, or add nodes",
-        filters.filter_by_running_engine: "start Docker on those nodes, for example with `systemctl restart docker`",
+        filters.filter_by_running_engine: suggest(
+            "start Docker on those nodes, for example with ", host_command("systemctl restart docker")
+        ),
     }
-    return remedies.get(reason.passes, "")
+    return suggest(remedies.get(reason.passes, ""))

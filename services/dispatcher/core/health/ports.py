@@ -33,6 +33,7 @@ from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import as_final
+from swarmbus.kit.model.status.remedy import Remedy, host_command, suggest
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.view import StoreView
@@ -51,11 +52,11 @@ def diagnose_port_policies(view: StoreView, service: Service) -> Iterator[Issue]
             continue
         effect = f"port {port.published_port} responds to every request with status 503"
         if http.maintenance:
-            remedy = "remove the port's maintenance option or label"
-            yield Issue(about=about, state=IN_MAINTENANCE, waits_for=f"maintenance to end: {effect}", remedy=remedy)
+            remedy = suggest("remove the port's maintenance option or label")
+            yield Issue(about=about, state=IN_MAINTENANCE, waits_for=f"maintenance to end: {effect}", **remedy.fields)
         if http.basic_auth_secret and not read_password_hashes(view, http.basic_auth_secret):
             waits_for = f"a valid htpasswd file in secret {http.basic_auth_secret}: {effect}"
-            yield Issue(about=about, state="cannot check logins", waits_for=waits_for, remedy=HTPASSWD_HINT)
+            yield Issue(about=about, state="cannot check logins", waits_for=waits_for, **HTPASSWD_HINT.fields)
         if (login := parse_forward_auth(http.forward_auth)) and not find_login_route_key(view, http.forward_auth):
             yield Issue(
                 about=about,
@@ -99,18 +100,22 @@ def _build_port_finding(about: str, port: str, where: str, cause: str) -> Issue:
     return Issue(about=about, state="not responding", waits_for=f"{ports} to respond on {where}: {cause}", port=port)
 
 
-def diagnose_responses(service: Service, found: ServerErrors, remedy: str) -> Issue:
+def diagnose_responses(service: Service, found: ServerErrors, remedy: Remedy) -> Issue:
     """Explain that most of a service's requests or connections fail. ``remedy`` applies if its tasks fail them."""
     state, detail = "returns mostly 5xx responses", "responses were server errors"
     ports = get_effective_ports(service.spec)
     if found.is_from_gateway:
         state, detail = "doesn't receive most requests", "requests failed in a gateway, before they reached a task"
-        remedy = "check the port's connection limits and login service, and run `supervisor doctor` on the nodes"
+        remedy = suggest(
+            "check the port's connection limits and login service, and run ",
+            host_command("supervisor doctor"),
+            " on the nodes",
+        )
     elif ports and all(port.ingress.http is None for port in ports):
         state, detail = "fails most connections", "connections failed or received a 5xx response"
     text = f"{found.gateway_errors if found.is_from_gateway else found.errors} of its last {found.responses} {detail}"
     return as_final(
-        Issue(about=f"service {service.name}", state=state, waits_for=text, since=found.since, remedy=remedy)
+        Issue(about=f"service {service.name}", state=state, waits_for=text, since=found.since, **remedy.fields)
     )
 
 
@@ -192,12 +197,16 @@ def _find_gateway_issues(context: IssueContext, service: Service, *, is_failing_
         )
         issue = report_finding("port", service, BAD if is_failing_in_gateway else WARN, finding, port)
         if closed and not is_refused:
-            issue = replace(issue, remedy="make the port available on that node, or publish another one")
+            issue = replace(issue, **suggest("make the port available on that node, or publish another one").fields)
             is_unreachable = closed >= _list_serving_nodes(context, service, port)
             yield replace(issue, severity=BAD, is_unavailable=True) if is_unreachable else issue
         else:
-            remedy = "make sure that the tasks listen on the target port, and run `supervisor doctor` on that node"
-            issue = replace(issue, remedy=remedy, caused_by=get_service_issue_key(service))
+            remedy = suggest(
+                "make sure that the tasks listen on the target port, and run ",
+                host_command("supervisor doctor"),
+                " on that node",
+            )
+            issue = replace(issue, **remedy.fields, caused_by=get_service_issue_key(service))
             # Without a probe or continuing errors, a client's failure may be resolved by now.
             is_unreachable = is_refused or is_failing_in_gateway
             yield replace(issue, severity=BAD, is_unavailable=True, may_be_starting=True) if is_unreachable else issue

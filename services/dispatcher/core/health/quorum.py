@@ -15,6 +15,7 @@ from swarmbus.kit.messages.store import Member
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.state.view import get_node_name
 
 QUORUM_ID = "quorum"
@@ -33,21 +34,21 @@ def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
     if absent:
         names = format_name_list(get_node_name(context.view, member.node_id) for member in absent)
         text += f"only {voters} of {len(members)} managers can vote"
-        replacement = f"replace each lost manager: remove it, then {suggest_new_manager(context)}"
-        remedy = f"bring {names} back, or {_LOST_QUORUM_REMEDY if is_lost else replacement}"
+        replacement = suggest("replace each lost manager: remove it, then ", suggest_new_manager(context))
+        remedy = suggest(f"bring {names} back, or ", _LOST_QUORUM_REMEDY if is_lost else replacement)
     else:
         text += "the cluster has 2 managers and needs both"
         remedy = suggest_new_manager(context)
         if follower := next((member for member in members if not member.leader), None):
-            demote = f"`swarmctl node demote {format_node_reference(context.view, follower.node_id)}`"
-            remedy += f"; or, to continue with a single manager, run {demote}"
+            demote = swarmctl("node demote", format_node_reference(context.view, follower.node_id))
+            remedy = suggest(remedy, "; or, to continue with a single manager, run ", demote)
     yield Issue(
         kind="node",
         id=QUORUM_ID,
         name="quorum",
         severity=BAD if is_lost else WARN,
         text=text,
-        remedy=remedy,
+        **remedy.fields,
         caused_by=get_node_issue_key(absent[0].node_id) if absent else "",
     )
 
@@ -62,12 +63,12 @@ def is_expected_to_vote(context: IssueContext, member: Member) -> bool:
     return member.reachability is Reachability.REACHABLE and not member.is_older
 
 
-def suggest_new_manager(context: IssueContext) -> str:
+def suggest_new_manager(context: IssueContext) -> Remedy:
     workers = (
         node.id
         for node in context.state.nodes.values()
         if node.status.state is NodeState.READY and node.spec.desired_role is Role.WORKER and node.role is Role.WORKER
     )
     if worker := min(workers, default=None):
-        return f"add a manager with `swarmctl node promote {format_node_reference(context.view, worker)}`"
-    return "add a manager with `swarmctl node add --role manager USER@HOST`"
+        return suggest("add a manager with ", swarmctl("node promote", format_node_reference(context.view, worker)))
+    return suggest("add a manager with ", swarmctl("node add --role manager", Placeholder("USER@HOST")))

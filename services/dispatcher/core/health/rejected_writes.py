@@ -13,11 +13,14 @@ from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.state.tables import TABLE_OF, Table
 
 _SHORTEN_SPEC_REMEDY = "shorten the labels, environment variables, and hostnames, or move them to configs"
-_REMEDIES: Mapping[Table | None, str] = {
-    Table.CLUSTER: "shorten the labels and options in the cluster settings, which `swarmctl cluster inspect` shows",
+_REMEDIES: Mapping[Table | None, Remedy | str] = {
+    Table.CLUSTER: suggest(
+        "shorten the labels and options in the cluster settings, which ", swarmctl("cluster inspect"), " shows"
+    ),
     Table.SERVICE: _SHORTEN_SPEC_REMEDY,
     Table.SPEC: _SHORTEN_SPEC_REMEDY,
 }
@@ -39,7 +42,7 @@ def why_write_rejected(
                 about=f"{TABLE_OF[type(obj)].value} {name}",
                 state="cannot be written",
                 waits_for=f"the store to accept the change: {rejection.message}",
-                remedy=_REMEDIES.get(rejection.table, "") if rejection.is_too_large else "",
+                **suggest(_REMEDIES.get(rejection.table, "") if rejection.is_too_large else "").fields,
                 needs_user=rejection.is_too_large,
             )
 

@@ -16,6 +16,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, host_script, suggest, swarmctl
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_migration
@@ -29,71 +30,77 @@ REDEPLOY_REMEDY = "fix the cause and deploy again"
 FOREGROUND_REMEDY = f"run the process in the foreground (nginx: `daemon off;`); {JOB_REMEDY}"
 
 
-def format_logs_command(service: Service) -> str:
+def format_logs_command(service: Service) -> Remedy:
     """Name the service instead of a task, which a crash loop removes from the history within seconds."""
-    return f"`swarmctl logs --tail 50 {service.name}`"
+    return swarmctl("logs --tail 50", service.name)
 
 
-def format_restart_command(service: Service) -> str:
-    return f"`swarmctl service update --force {service.name}`"
+def format_restart_command(service: Service) -> Remedy:
+    return swarmctl("service update --force", service.name)
 
 
 def has_deployments(view: StoreView, service: Service) -> bool:
     return get_stack_history().has_stack(view, get_stack_name(service))
 
 
-def format_rollback_command(view: StoreView, service: Service) -> str:
-    """Return the command that undoes a service's last update, or an empty string if no command does."""
+def format_rollback_command(view: StoreView, service: Service) -> Remedy:
+    """Return the command that undoes a service's last update, or an empty remedy if no command does."""
     if is_retained(service.spec.annotations):
-        return ""
+        return NO_REMEDY
     if (command := get_stack_history().format_rollback_command(view, service)) is not None:
         return command
     if is_migration(service, view.tasks_of_service(service.id).values()):
-        return ""
-    return f"`swarmctl service rollback {service.name}`"
+        return NO_REMEDY
+    return swarmctl("service rollback", service.name)
 
 
-def suggest_registry_login(service: Service, task: Task | None) -> str:
+def suggest_registry_login(service: Service, task: Task | None) -> Remedy:
     """Return a clause to append to the remedy of a task that couldn't pull its image from an external registry."""
     reason = None if task is None else get_status_reason(task.status)
     if reason is None or reason.code is not ReasonCode.IMAGE_UNAVAILABLE or is_in_builtin_registry(reason.subject):
-        return ""
+        return NO_REMEDY
     command = format_login_command(reason.subject, get_stack_name(service))
-    return f"; if a login is missing or has expired, run {command}, or deploy again with --with-registry-auth"
-
-
-def suggest_directory_fix(path: str, node: str) -> str:
-    """Return the remedy for a service that needs a node's directory. A task would start on a partial copy too."""
-    quoted = shlex.quote(path)
-    return (
-        f"let the service run on {node} again, or copy {path} from there to another node, under a temporary name until the "
-        f"copy is complete. To start without the data, run `mkdir -p {quoted} && touch {quoted}` on another node. "
-        "For logs or a cache, set volume-pin=no,bind-create-src on the mount, or "
-        "`bind: {x-pin: false, create_host_path: true}` in a stack file"
+    return suggest(
+        "; if a login is missing or has expired, run ", command, ", or deploy again with --with-registry-auth"
     )
 
 
-def suggest_exit_fix(service: Service, task: Task) -> str:
+def suggest_directory_fix(path: str, node: str) -> Remedy:
+    """Return the remedy for a service that needs a node's directory. A task would start on a partial copy too."""
+    quoted = shlex.quote(path)
+    return suggest(
+        f"let the service run on {node} again, or copy {path} from there to another node, under a temporary "
+        f"name until the copy is complete. To start without the data, run ",
+        host_script(f"mkdir -p {quoted} && touch {quoted}"),
+        " on another node. For logs or a cache, set volume-pin=no,bind-create-src on the mount, or "
+        "`bind: {x-pin: false, create_host_path: true}` in a stack file",
+    )
+
+
+def suggest_exit_fix(service: Service, task: Task) -> Remedy:
     """Return the remedy for a task that exited or was rejected. Logs are suggested only if the task has run."""
     reason, name = get_status_reason(task.status), service.name
     code = reason.code
     if task.status.state is TaskState.COMPLETE:
-        return FOREGROUND_REMEDY
+        return suggest(FOREGROUND_REMEDY)
     if code is ReasonCode.IMAGE_UNAVAILABLE:
-        remedy = f"make the image available to the nodes, or run `swarmctl service update --image IMAGE {name}`"
-        return remedy + suggest_registry_login(service, task)
+        remedy = suggest(
+            "make the image available to the nodes, or run ",
+            swarmctl("service update --image", Placeholder("IMAGE"), name),
+        )
+        return suggest(remedy, suggest_registry_login(service, task))
     if code is ReasonCode.OUT_OF_MEMORY and (limit := service.spec.task.resources.limits.memory_bytes):
-        doubled = f"`swarmctl service update --limit-memory {max(1, limit >> 19)}M {name}`"
-        return f"reduce its memory use, or raise its limit of {limit / (1 << 20):g} MiB with {doubled}"
+        doubled = swarmctl("service update --limit-memory", f"{max(1, limit >> 19)}M", name)
+        return suggest(f"reduce its memory use, or raise its limit of {limit / (1 << 20):g} MiB with ", doubled)
     if code is ReasonCode.DIRECTORY_MISSING:
         return suggest_directory_fix(reason.detail, reason.subject)
     if code is ReasonCode.HOST_VOLUME_DENIED:
-        return f"as an admin, mount another volume, or review {name}, remove it, and deploy it again"
+        return suggest(f"as an admin, mount another volume, or review {name}, remove it, and deploy it again")
     if task.status.state is TaskState.REJECTED:
-        return "correct the service's settings, or fix the problem on the node"
-    remedy = f"fix the cause of the failure; check {format_logs_command(service)}"
+        return suggest("correct the service's settings, or fix the problem on the node")
+    remedy = suggest("fix the cause of the failure; check ", format_logs_command(service))
     if code is ReasonCode.NEVER_HEALTHY:
-        return f"{remedy}, or allow more time for startup with --health-start-period"
+        return suggest(remedy, ", or allow more time for startup with --health-start-period")
     if fix := suggest_missing_program_fix(task.status, (), is_app=is_app_process(service.spec)):
-        return f"{remedy}; {fix}"
+        return suggest(remedy, f"; {fix}")
     return remedy

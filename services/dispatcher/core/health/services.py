@@ -54,6 +54,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
+from swarmbus.kit.model.status.remedy import Placeholder, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
@@ -112,9 +113,11 @@ def _find_root_task_issue(context: IssueContext, service: Service) -> Iterator[I
     for task in islice(context.state.tasks_of_service(service.id).values(), INSPECTED_TASKS_MAX):
         if is_task_running(task) and (reason := get_status_reason(task.status)).code is ReasonCode.RUNS_AS_ROOT:
             text = f"service {service.name} {describe_reason(reason)}, because its node has no sandbox"
-            remedy = (
-                "move the files, or repair the sandbox with `supervisor doctor` on that node; to keep running as root, "
-                f"run `swarmctl service update --user root {service.name}`"
+            remedy = suggest(
+                "move the files, or repair the sandbox with ",
+                host_command("supervisor doctor"),
+                " on that node; to keep running as root, run ",
+                swarmctl("service update --user root", service.name),
             )
             since = task.status.applied_at
             yield build_service_issue("service", service, WARN, text, "root", since=since, remedy=remedy)
@@ -128,9 +131,10 @@ def _find_second_server_issue(context: IssueContext, service: Service) -> Iterat
     files = server.files
     for other in list_conflicts(server, context.writers):
         if (service.meta.created_at, service.name) < (other.meta.created_at, other.name):
-            remedy = (
-                "dump the database from the server that your clients use, and then remove the other service with "
-                "`swarmctl service rm SERVICE`; its shutdown can overwrite newer rows"
+            remedy = suggest(
+                "dump the database from the server that your clients use, and then remove the other service with ",
+                swarmctl("service rm", Placeholder("SERVICE")),
+                "; its shutdown can overwrite newer rows",
             )
             text = f"service {service.name} and {other.name} both run {files.engine} on {files.data}, which corrupts it"
             yield build_service_issue(
@@ -163,7 +167,7 @@ def why_no_eligible_node(
         about=name,
         state="0 tasks",
         waits_for=f"a suitable node: {placement.outage or 'no node is eligible yet'}",
-        remedy=next((rejection.remedy for rejection in placement.rejections), "add nodes to the cluster"),
+        **next(map(get_remedy, placement.rejections), suggest("add nodes to the cluster")).fields,
         refusals=placement.rejections,
         nearest=placement.nearest,
         is_idle=True,

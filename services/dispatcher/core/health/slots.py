@@ -84,6 +84,7 @@ from swarmbus.kit.model.status.health_summary import (
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, has_exited_as_planned
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 
@@ -109,7 +110,7 @@ class _Problem(NamedTuple):
     """The part of ``text`` that slots with the same problem share."""
     text: str
     severity: str = BAD
-    remedy: str = ""
+    remedy: Remedy = NO_REMEDY
     is_planned: bool = False
     """Whether the task exited with code 0, as its restart policy permits, and left a published port unserved."""
 
@@ -143,7 +144,7 @@ def find_task_issue(context: IssueContext, service: Service) -> Issue | None:
     return replace(
         _build_issue(service, WARN if is_serving else severity, f"{how}: {why}"),
         since=_find_failure_streak_start(context, service, task),
-        remedy=remedy or node_remedy or (finding and finding.remedy) or _suggest_fix(context, service, task),
+        **(remedy or node_remedy or get_remedy(finding) or _suggest_fix(context, service, task)).fields,
         task=failed.id if failed is not None and failed.status.state is not TaskState.REJECTED else "",
         caused_by=caused_by,
         is_unavailable=not is_serving and not is_planned,
@@ -250,7 +251,7 @@ def _find_unrouted_tasks(context: IssueContext, service: Service) -> Iterator[_P
         template = context.state.spec(service.id, task.spec_version)
         if template is not None and (port := find_unrouted_port(task, template.endpoint.ports)):
             text = f"{describe_task_location(context.view, task)} has no address for port {port.target_port}"
-            remedy = "attach the service to a network that isn't internal, or don't publish the port"
+            remedy = suggest("attach the service to a network that isn't internal, or don't publish the port")
             yield _Problem(task, "no address", text, remedy=remedy)
 
 
@@ -296,15 +297,19 @@ def _is_blocked(context: IssueContext, service: Service, task: Task) -> bool:
     return False
 
 
-def _suggest_fix(context: IssueContext, service: Service, task: Task) -> str:
+def _suggest_fix(context: IssueContext, service: Service, task: Task) -> Remedy:
     """Return the remedy for a task whose current state suggests none, such as the replacement of a failed task."""
     slot = [task, *(list_predecessors(context.view, task) if task.attempt else ())]
     # The view can already have the task's own replacement, whose write is in flight.
     ended = next((each for each in slot if each.status.state.terminal), None)
     if ended is not None and describe_exit_cause(ended):
         return suggest_exit_fix(service, ended)
-    logs = f"check {format_logs_command(service)}" if task.status.state >= TaskState.STARTING else "check its node"
-    return f"{logs}, or replace the task with {format_restart_command(service)}"
+    logs = (
+        suggest("check ", format_logs_command(service))
+        if task.status.state >= TaskState.STARTING
+        else suggest("check its node")
+    )
+    return suggest(logs, ", or replace the task with ", format_restart_command(service))
 
 
 def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
@@ -324,7 +329,7 @@ def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
             return replace(
                 _build_issue(service, WARN, f"keeps crashing: {describe_failure_streak(task.attempt, causes)}"),
                 since=_find_failure_streak_start(context, service, task),
-                remedy=suggest_exit_fix(service, before[0]),
+                **suggest_exit_fix(service, before[0]).fields,
                 task=before[0].id,
             )
     return None
@@ -340,7 +345,7 @@ def _find_recent_memory_kill(context: IssueContext, service: Service) -> Issue |
         return None
     text = f"lost a task: {describe_task_location(context.view, task)} was {describe_exit_cause(task)}"
     issue = _build_issue(service, WARN, text)
-    return replace(issue, since=get_task_finish_time(task), remedy=suggest_exit_fix(service, task), task=task.id)
+    return replace(issue, since=get_task_finish_time(task), **suggest_exit_fix(service, task).fields, task=task.id)
 
 
 def _was_killed_for_memory(task: Task) -> bool:
@@ -359,15 +364,15 @@ def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
     return relapses >= (2 if len(retained) > 1 else 1)
 
 
-def _find_task_cause(context: IssueContext, service: Service, task: Task) -> tuple[str, str]:
+def _find_task_cause(context: IssueContext, service: Service, task: Task) -> tuple[str, Remedy]:
     """Return the key of the issue that would explain why a task isn't running, and its remedy if no other one helps."""
     placement = context.placements.of(task) if task.status.state is TaskState.PENDING else None
     nodes = (task.node_id,) if placement is None else placement.unavailable_matches
     condition = find_condition_issue(context, nodes, service.spec.task)
     if condition is not None and not (placement and placement.outage):
-        return condition.key, "" if condition.kind == "disk" else condition.remedy
+        return condition.key, NO_REMEDY if condition.kind == "disk" else get_remedy(condition)
     key = find_unavailable_node_key(context, nodes)
-    return key or ("" if placement else find_dependency_cause(context, service)), ""
+    return key or ("" if placement else find_dependency_cause(context, service)), NO_REMEDY
 
 
 def find_dependency_cause(context: IssueContext, service: Service) -> str:
@@ -410,6 +415,6 @@ def find_unserved_issue(context: IssueContext, service: Service, problems: Seque
     if (without_data := next((each for each in problems if each.tasks), None)) is None:
         return find_task_issue(context, service)
     issue = build_service_issue(
-        "service", service, BAD, without_data.what, since=without_data.since, remedy=without_data.remedy
+        "service", service, BAD, without_data.what, since=without_data.since, remedy=get_remedy(without_data)
     )
     return replace(issue, caused_by=find_volume_node_key(context, without_data), is_unavailable=True)

@@ -24,6 +24,7 @@ from swarmbus.kit.model.objects import Config, Secret, Service, Task, get_stack_
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import has_recently_restarted, should_task_run
 from swarmbus.kit.model.status.node_conditions import is_engine_down
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.workloads.completion import is_server, runs_to_completion
 
 RECENT_CHANGE_S: Final = 600.0
@@ -144,11 +145,16 @@ def _explains_timing(context: IssueContext, peer: Service, down_at: float, error
     return not down_at or not (preceded or errors.succeeded_at > down_at + WINDOW_MIN_S)
 
 
-def suggest_error_fix(context: IssueContext, service: Service, errors: ServerErrors, peer: Issue | None) -> str:
+def suggest_error_fix(context: IssueContext, service: Service, errors: ServerErrors, peer: Issue | None) -> Remedy:
     """Return the remedy for the errors of a service's own tasks, with the likeliest cause first."""
     logs = format_logs_command(service)
     if peer is not None:
-        return f"fix service {peer.name} first, which is down: see `swarmctl why {peer.name}`; if the errors continue, check {logs}"
+        return suggest(
+            f"fix service {peer.name} first, which is down: see ",
+            swarmctl("why", peer.name),
+            "; if the errors continue, check ",
+            logs,
+        )
     update, steps = service.update_status, []
     is_last_update_rotation = False
     restarted_at, restarted = max(_iter_restarts(context, service, errors), default=(0.0, ""))
@@ -166,10 +172,12 @@ def suggest_error_fix(context: IssueContext, service: Service, errors: ServerErr
             steps.append(_suggest_rotation_fix(version))
     if restarted:
         steps.append(
-            f"service {restarted} restarted when the errors started: if {service.name} doesn't reconnect, run "
-            f"{format_restart_command(service)}"
+            suggest(
+                f"service {restarted} restarted when the errors started: if {service.name} doesn't reconnect, run ",
+                format_restart_command(service),
+            )
         )
-    steps.append(f"find the cause with {logs}")
+    steps.append(suggest("find the cause with ", logs))
     if (
         update is not None
         and update.state is UpdateState.COMPLETED
@@ -178,8 +186,8 @@ def suggest_error_fix(context: IssueContext, service: Service, errors: ServerErr
         and is_suspect(update.completed_at)
         and (command := format_rollback_command(context.view, service))
     ):
-        steps.append(f"if the last update caused it, run {command}")
-    return "; ".join(steps)
+        steps.append(suggest("if the last update caused it, run ", command))
+    return join_remedies("; ", steps)
 
 
 def _iter_restarts(context: IssueContext, service: Service, errors: ServerErrors) -> Iterator[tuple[float, str]]:
@@ -197,13 +205,15 @@ def _iter_restarts(context: IssueContext, service: Service, errors: ServerErrors
                 yield at, peer.name
 
 
-def _suggest_rotation_fix(version: Secret | Config) -> str:
+def _suggest_rotation_fix(version: Secret | Config) -> Remedy:
     rotated = f"{version.name} was just rotated to version {version.number}: if that caused the errors,"
     if isinstance(version, Config):
-        return f"config {rotated} restore its content with `swarmctl config rotate {version.name} FILE`"
-    return (
-        f"secret {rotated} set the new value in the system that checks it, or restore the previous value with "
-        f"`swarmctl secret rotate {version.name} FILE`"
+        return suggest(
+            f"config {rotated} restore its content with ", swarmctl("config rotate", version.name, Placeholder("FILE"))
+        )
+    return suggest(
+        f"secret {rotated} set the new value in the system that checks it, or restore the previous value with ",
+        swarmctl("secret rotate", version.name, Placeholder("FILE")),
     )
 
 

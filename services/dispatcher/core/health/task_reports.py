@@ -20,6 +20,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.syntax.time_format import format_age
 from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
 from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX, get_status_command
@@ -41,7 +42,7 @@ def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issu
                     f"service {service.name} reports: {warning.message}",
                     f"status:{warning.code}",
                     since=received.since[warning.code],
-                    remedy=f"the service suggests: {warning.remedy}"
+                    remedy=suggest(f"the service suggests: {warning.remedy}")
                     if warning.remedy
                     else _format_logs_remedy(service),
                 )
@@ -58,7 +59,7 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
         since = min(task.meta.created_at for task, _ in results)
         remedy = format_database_remedy(service.spec, paths)
         for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(HealthPart))):
-            remedy = f"{advice}; to use SQLite instead, {remedy}"
+            remedy = suggest(advice, "; to use SQLite instead, ", remedy)
         yield build_service_issue("service", service, WARN, text, "unsaved-database", since=since, remedy=remedy)
 
 
@@ -67,7 +68,7 @@ def _describe_missing_report(
 ) -> Issue | None:
     if received.result.error:
         text = f"service {service.name} has a failing status command: {received.result.error}"
-        remedy = f"run the command in task {task.id} with `swarmctl exec`, or {_format_logs_remedy(service)}"
+        remedy = suggest(f"run the command in task {task.id} with `swarmctl exec`, or ", _format_logs_remedy(service))
         return build_service_issue(
             "service", service, WARN, text, "status", since=received.since[FAILING], remedy=remedy
         )
@@ -91,10 +92,10 @@ def _find_outdated_node(context: IssueContext, service: Service) -> Issue | None
         if (node := state.nodes.get(task.node_id)) is not None and has_status_command(state, task):
             name = node.name or node.id
             text = f"service {service.name} has no status report, because node {name} runs an earlier version"
-            since, remedy = task.status.applied_at, f"upgrade node {name}"
+            since, remedy = task.status.applied_at, suggest(f"upgrade node {name}")
             return build_service_issue("service", service, WARN, text, "status", since=since, remedy=remedy)
     return None
 
 
-def _format_logs_remedy(service: Service) -> str:
-    return f"find the cause with {format_logs_command(service)}"
+def _format_logs_remedy(service: Service) -> Remedy:
+    return suggest("find the cause with ", format_logs_command(service))

@@ -39,6 +39,7 @@ from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, is_engine_down
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_age
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import (
@@ -95,7 +96,7 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
         state is TaskState.PENDING
         and (outage := get_system_task_health(service).find_outage(view, service)) is not None
     ):
-        found = _build_task_finding(view, task, outage.waits_for, since=outage.since, remedy=outage.remedy)
+        found = _build_task_finding(view, task, outage.waits_for, since=outage.since, remedy=get_remedy(outage))
         return replace(found, is_idle=True, needs_user=outage.needs_user)
     if state is TaskState.PENDING:
         return _diagnose_pending_task(view, task, placements)
@@ -106,10 +107,10 @@ def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Issue
     since = task.meta.created_at
     if not tasks.is_endpoint_allocated(service):
         wanted = "a free published port in the range 30000–32767"
-        remedy = "specify a port, or remove services that publish ports"
+        remedy = suggest("specify a port, or remove services that publish ports")
         if tasks.get_virtual_ip_networks(service.spec):
             wanted += f", or a free address in {_format_network_names(view, service)}"
-            remedy += "; create a larger network"
+            remedy = suggest(remedy, "; create a larger network")
         return _build_task_finding(view, task, wanted, since=since, remedy=remedy)
     reasons = describe_unmet_dependencies(view, service)
     if reasons:
@@ -117,19 +118,25 @@ def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Issue
         return _build_task_finding(view, task, "; ".join(reasons), since=since, remedy=remedy)
     reason = get_status_reason(task.status)
     if reason.code is ReasonCode.WAITING_FOR_ADDRESS:
-        wanted, remedy = f"a free address in network {reason.subject}", "use a network with a larger subnet"
+        wanted, remedy = f"a free address in network {reason.subject}", suggest("use a network with a larger subnet")
         return _build_task_finding(view, task, wanted, since=since, remedy=remedy)
     if reason.code is ReasonCode.WAITING:
         return _build_task_finding(view, task, reason.detail, since=since)
     return _build_task_finding(view, task, "the allocator to process the task", since=since)
 
 
-def _suggest_dependency_fix(view: PlannerView, service: Service, dependency: Dependency) -> str:
+def _suggest_dependency_fix(view: PlannerView, service: Service, dependency: Dependency) -> Remedy:
     awaited = view.find_service_by_name(dependency.service)
-    remove = f"remove the dependency with `swarmctl service update --depends-on-rm {dependency.service} {service.name}`"
+    remove = suggest(
+        "remove the dependency with ", swarmctl("service update --depends-on-rm", dependency.service, service.name)
+    )
     if awaited is None:
-        return f"create service {dependency.service}, or {remove}"
-    return f"get service {awaited.name} to run, or {remove}" if can_dependency_be_met(view, dependency) else remove
+        return suggest(f"create service {dependency.service}, or ", remove)
+    return (
+        suggest(f"get service {awaited.name} to run, or ", remove)
+        if can_dependency_be_met(view, dependency)
+        else remove
+    )
 
 
 def can_dependency_be_met(view: PlannerView, dependency: Dependency) -> bool:
@@ -156,8 +163,10 @@ def _diagnose_pending_task(view: PlannerView, task: Task, placements: PlacementA
         return _build_task_finding(view, task, message, since=since)
     if not placement.rejections:
         where = "the cluster has no nodes" if task.node_id is None else f"{task.node_id} was removed"
-        return _build_task_finding(view, task, f"a node: {where}", since=since, remedy="add nodes to the cluster")
-    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=placement.rejections[0].remedy)
+        return _build_task_finding(
+            view, task, f"a node: {where}", since=since, remedy=suggest("add nodes to the cluster")
+        )
+    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=get_remedy(placement.rejections[0]))
     return replace(found, refusals=placement.rejections, nearest=placement.nearest, is_idle=True)
 
 
@@ -171,7 +180,7 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
         message = _describe_node_wait(node, task)
         if (until := job_reschedule_time(view, task, now)) > now:
             message += f"; a replacement starts from scratch in {until - now:.0f} s"
-        return _build_task_finding(view, task, message, since=since, remedy=_RESTART_NODE_REMEDY)
+        return _build_task_finding(view, task, message, since=since, remedy=suggest(_RESTART_NODE_REMEDY))
     if (found := diagnose_engine_wait(view, task, node)) is not None:
         return replace(found, is_idle=True)
     if task.desired_state is TaskState.READY and state <= TaskState.READY:
@@ -193,7 +202,7 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
         return None  # There is nothing to report, because the user hasn't started the container yet.
     if (wait := get_status_reason(task.status)).code is ReasonCode.VOLUME_IN_USE:
         wanted = f"exclusive access to volume {wait.subject}: {wait.detail}"
-        found = _build_task_finding(view, task, wanted, since=since, remedy=wait.remedy)
+        found = _build_task_finding(view, task, wanted, since=since, remedy=suggest(wait.remedy))
         return replace(found, volume=wait.subject, is_idle=True)
     error = f" ({task.status.error})" if task.status.error else ""
     return _build_task_finding(
@@ -207,7 +216,7 @@ def diagnose_engine_wait(view: PlannerView, task: Task, node: Node) -> Issue | N
     if template is None or template.task.driver != ENGINE_DRIVER:
         return None
     name = node.name or node.id
-    remedy = f"start Docker on {name}, such as with `systemctl start docker`"
+    remedy = suggest(f"start Docker on {name}, such as with ", host_command("systemctl start docker"))
     return _build_task_finding(view, task, f"a running Docker engine on node {name}", remedy=remedy)
 
 
@@ -251,7 +260,7 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
             )
         remedy = suggest_exit_fix(service, last)
         if get_completion(service.spec, before) is Completion.PERIODIC and not tasks.is_job(service.spec):
-            remedy += f"; to run it before its next run is due, run {format_restart_command(service)}"
+            remedy = suggest(remedy, "; to run it before its next run is due, run ", format_restart_command(service))
         message = ", ".join(filter(None, (f"{left}: the task failed{times}", describe_exit(last))))
         return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=last)
     if before and has_exited_as_planned(service, before[-1]):
@@ -264,7 +273,7 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
             since=since,
             remedy=suggest_exit_fix(service, before[-1]),
         )
-    return _build_task_finding(view, task, left, since=since, remedy="use a shorter restart delay")
+    return _build_task_finding(view, task, left, since=since, remedy=suggest("use a shorter restart delay"))
 
 
 def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
@@ -287,7 +296,9 @@ def _diagnose_stopping_task(view: PlannerView, task: Task) -> Issue | None:
     if node is None or node.status.state is not NodeState.READY:
         hours = ORPHAN_AFTER_S / 3600
         message = f"{_describe_node_wait(node, task)}, or for a timeout of {hours:g} hours; until then, the task may still be running"
-        return _build_task_finding(view, task, message, since=since, remedy="remove the node if it is permanently lost")
+        return _build_task_finding(
+            view, task, message, since=since, remedy=suggest("remove the node if it is permanently lost")
+        )
     return diagnose_engine_wait(view, task, node) or _build_task_finding(
         view,
         task,
@@ -340,7 +351,7 @@ def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, n
         remedy = _suggest_restart_fix(view, service, task)
         if (node := _node_down_at_exit(view, task)) is not None:
             ended = f"the task exited while node {node.name} was down"
-            remedy = f"run {format_restart_command(service)} to restart it"
+            remedy = suggest("run ", format_restart_command(service), " to restart it")
         text = f"{ended}; {_explain_no_restart(view, task)}"
         found = as_final(_build_task_finding(view, task, text, since=since, remedy=remedy, failed=task))
         # In a service that runs once, the other tasks may be about to complete too.
@@ -357,20 +368,24 @@ def _explain_no_restart(view: PlannerView, task: Task) -> str:
     return f"all {policy.max_attempts} restart attempts have been used"
 
 
-def _suggest_restart_fix(view: PlannerView, service: Service, task: Task) -> str:
-    restart = f"run {format_restart_command(service)}"
+def _suggest_restart_fix(view: PlannerView, service: Service, task: Task) -> Remedy:
+    restart = suggest("run ", format_restart_command(service))
     if task.status.state is TaskState.COMPLETE:
-        return f"{restart} to restart it; {JOB_REMEDY}"
+        return suggest(restart, f" to restart it; {JOB_REMEDY}")
     code, is_deployed = get_status_reason(task.status).code, has_deployments(view, service)
-    redeploy = "fix the cause, then run `swarmctl deploy` again" if is_app_process(service.spec) else REDEPLOY_REMEDY
+    redeploy = (
+        suggest("fix the cause, then run ", host_command("swarmctl deploy"), " again")
+        if is_app_process(service.spec)
+        else suggest(REDEPLOY_REMEDY)
+    )
     # An update of only the migration wouldn't deploy the services that were waiting for it.
     if is_deployed and is_migration(service, view.tasks_of_service(service.id).values()):
-        return redeploy + suggest_registry_login(service, task)
+        return suggest(redeploy, suggest_registry_login(service, task))
     if code in {ReasonCode.IMAGE_UNAVAILABLE, ReasonCode.OUT_OF_MEMORY}:
-        return f"{suggest_exit_fix(service, task)}; to try again without a change, {restart}"
+        return suggest(suggest_exit_fix(service, task), "; to try again without a change, ", restart)
     if is_deployed or is_app_process(service.spec):
-        return f"{redeploy}; to try again without a change, {restart}"
-    return f"fix the cause, then {restart}"
+        return suggest(redeploy, "; to try again without a change, ", restart)
+    return suggest("fix the cause, then ", restart)
 
 
 def _describe_node_wait(node: Node | None, task: Task) -> str:
@@ -380,7 +395,13 @@ def _describe_node_wait(node: Node | None, task: Task) -> str:
 
 
 def _build_task_finding(
-    view: PlannerView, task: Task, waits_for: str, *, since: float = 0.0, remedy: str = "", failed: Task | None = None
+    view: PlannerView,
+    task: Task,
+    waits_for: str,
+    *,
+    since: float = 0.0,
+    remedy: Remedy = NO_REMEDY,
+    failed: Task | None = None,
 ) -> Issue:
     """Build a finding for a task. ``failed`` is the task whose logs may explain the failure."""
     state = f"{task.status.state.name.lower()}, desired {task.desired_state.name.lower()}"
@@ -389,7 +410,7 @@ def _build_task_finding(
         state=state,
         waits_for=waits_for,
         since=since,
-        remedy=remedy,
+        **remedy.fields,
         failed_task="" if failed is None else failed.id,
     )
 
@@ -406,5 +427,5 @@ def _diagnose_pinned_node(
     if placement is None or placement.nearest is None:
         return None
     lacks = "; ".join(placement.nearest.lacks)
-    remedy = next((rejection.remedy for rejection in placement.rejections), "")
+    remedy = next(map(get_remedy, placement.rejections), NO_REMEDY)
     return VolumeWaitReason(f"node {name}, which has its volume {pinned.name}: {lacks}", remedy, pinned.name)

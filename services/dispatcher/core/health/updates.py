@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -38,6 +37,15 @@ from swarmbus.kit.model.status.health_summary import WARN, format_update_message
 from swarmbus.kit.model.status.issues import as_final
 from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.remedy import (
+    NO_REMEDY,
+    Placeholder,
+    Remedy,
+    get_remedy,
+    join_remedies,
+    suggest,
+    swarmctl,
+)
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
 
@@ -51,7 +59,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
         return
     reason = get_update_reason(status)
     login = suggest_registry_login(service, view.tasks.get(TaskId(reason.task_id)))
-    rotate = _suggest_rotating_again(view, service) if reason.code is ReasonCode.ROTATION_FAILED else ""
+    rotate = _suggest_rotating_again(view, service) if reason.code is ReasonCode.ROTATION_FAILED else NO_REMEDY
     if status.state is UpdateState.ROLLBACK_COMPLETED:
         if reason.has_failed:
             yield as_final(
@@ -60,21 +68,26 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
                     state=status.state.value,
                     waits_for=format_update_message(status),
                     since=status.completed_at,
-                    remedy=f"{rotate}fix the cause, then update the service again. To keep the version that runs, deploy its "
-                    f"stack file again, or run `swarmctl service update {service.name}`{login}",
+                    **suggest(
+                        rotate,
+                        "fix the cause, then update the service again. To keep the version that runs, deploy its stack file "
+                        "again, or run ",
+                        swarmctl("service update", service.name),
+                        login,
+                    ).fields,
                     failed_task=reason.task_id,
                 )
             )
         return
     if reason.waiting_for_node:
         placement = placements.analyze_next_task(service) or PlacementResult()
-        remedies = (*(rejection.remedy for rejection in placement.rejections[:1]), *_suggest_rollback(view, service))
+        remedies = (*map(get_remedy, placement.rejections[:1]), *_suggest_rollback(view, service))
         yield Issue(
             about=name,
             state=status.state.value,
             waits_for="a suitable node for a new task; the old tasks keep running until then",
             since=status.started_at,
-            remedy=", or ".join(remedies),
+            **join_remedies(", or ", remedies).fields,
             refusals=placement.rejections,
             nearest=placement.nearest,
             is_idle=True,
@@ -86,7 +99,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
             state=status.state.value,
             waits_for=f"user action: {status.message}",
             since=service.meta.updated_at,
-            remedy=format_canary_commands(service),
+            **format_canary_commands(service).fields,
         )
         return
     if status.state in _UPDATE_IN_PROGRESS and (missing := describe_update_wait(view, service)):
@@ -98,10 +111,13 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
         )
         return
     paused = status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
-    resume, rollback = f"resume it with `swarmctl service resume {service.name}`", _suggest_rollback(view, service)
+    resume, rollback = (
+        suggest("resume it with ", swarmctl("service resume", service.name)),
+        _suggest_rollback(view, service),
+    )
     # Resuming a failed update spreads the failure, so that option comes last.
-    fix = REDEPLOY_REMEDY if has_deployments(view, service) else "change the spec"
-    remedies = (*rollback, fix, resume) if reason.has_failed else (resume, "change the spec", *rollback)
+    fix = suggest(REDEPLOY_REMEDY if has_deployments(view, service) else "change the spec")
+    remedies = (*rollback, fix, resume) if reason.has_failed else (resume, suggest("change the spec"), *rollback)
     awaited = "user action" if paused else "the update to complete"
     if paused and reason.has_failed:
         awaited = get_stack_history().describe_update_owner(view, service) or awaited
@@ -110,28 +126,31 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
         state=status.state.value,
         waits_for=f"{awaited}: {format_update_message(status)}",
         since=max(status.started_at, service.meta.updated_at) if paused else status.started_at,
-        remedy=rotate + ", or ".join(remedies) + login if paused else "",
+        **(suggest(rotate, join_remedies(", or ", remedies), login) if paused else NO_REMEDY).fields,
         failed_task=reason.task_id,
     )
 
 
-def _suggest_rotating_again(view: PlannerView, service: Service) -> str:
-    """Return the start of the remedy for an undone rotation, or an empty string if no secret's value was rejected."""
+def _suggest_rotating_again(view: PlannerView, service: Service) -> Remedy:
+    """Return the start of the remedy for an undone rotation, or an empty one if no secret's value was rejected."""
     used = filter(None, (view.secrets.get(each.secret_id) for each in service.spec.task.container.secrets))
     names = sorted({each.name for each in used if REJECTED_FINGERPRINT_LABEL in each.spec.annotations.labels})
-    commands = " or ".join(f"`swarmctl secret rotate {name} FILE`" for name in names)
+    commands = join_remedies(" or ", (swarmctl("secret rotate", name, Placeholder("FILE")) for name in names))
     return commands and (
-        f"if the new value is right, as after a database's password was changed, rotate to it again with {commands}. "
-        "Otherwise, "
+        suggest(
+            "if the new value is right, as after a database's password was changed, rotate to it again with ",
+            commands,
+            ". Otherwise, ",
+        )
     )
 
 
-def _suggest_rollback(view: PlannerView, service: Service) -> tuple[str, ...]:
+def _suggest_rollback(view: PlannerView, service: Service) -> tuple[Remedy, ...]:
     """Return the remedy of a rollback, or nothing if the previous spec isn't from before the stalled update."""
     if service.previous_spec is None or not can_abort_update(service):
         return ()
     command = format_rollback_command(view, service)
-    return (f"roll back with {command}",) if command else ()
+    return (suggest("roll back with ", command),) if command else ()
 
 
 def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Iterator[Issue]:
@@ -145,8 +164,10 @@ def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Ite
             about=name,
             state="runs different images",
             waits_for=f"all tasks to run the same image: {images}",
-            remedy="set the image again so that it is resolved once for all tasks: redeploy its stack, or run "
-            f"`swarmctl service update --image {shlex.quote(service.spec.task.container.image)} {service.name}`",
+            **suggest(
+                "set the image again so that it is resolved once for all tasks: redeploy its stack, or run ",
+                swarmctl("service update --image", service.spec.task.container.image, service.name),
+            ).fields,
         )
 
 
@@ -177,12 +198,15 @@ def find_superseded_secret_issue(context: IssueContext, service: Service) -> Ite
         return
     if old.id not in wanted:
         is_canary = service.update_status is not None and service.update_status.state is UpdateState.UPDATING
-        promote, resume = f"run `swarmctl service promote --full {name}`", f"run `swarmctl service resume {name}`"
+        promote, resume = (
+            suggest("run ", swarmctl("service promote --full", name)),
+            suggest("run ", swarmctl("service resume", name)),
+        )
         remedy = promote if is_canary else resume
-        remedy += f", or `swarmctl service abort {name}`" if can_abort_update(service) else ""
+        remedy = suggest(remedy, suggest(", or ", swarmctl("service abort", name)) if can_abort_update(service) else "")
     elif may_use_newer_versions(view, service.spec):
-        remedy = f"run `swarmctl service update --force {name}`"
+        remedy = suggest("run ", swarmctl("service update --force", name))
     else:  # An operator may have written the current version.
-        remedy = f"as an admin, pass the value to `swarmctl secret rotate {old.name}`"
+        remedy = suggest("as an admin, pass the value to ", swarmctl("secret rotate", old.name))
     text = f"service {name} still uses version {old.number} of secret {old.name}, which was replaced"
     yield build_service_issue("service", service, WARN, text, "secret", since=old.meta.updated_at, remedy=remedy)

@@ -14,6 +14,7 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.objects import get_stack_name
 from swarmbus.kit.model.status.health_summary import WARN
+from swarmbus.kit.model.status.remedy import get_remedy
 
 
 def find_volume_node_key(context: IssueContext, problem: VolumeProblem) -> str:
@@ -35,7 +36,7 @@ def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem])
                 severity=WARN,
                 since=each.since,
                 text=each.what,
-                remedy=each.remedy,
+                **get_remedy(each).fields,
                 caused_by=find_volume_node_key(context, each),
                 service_id="" if service is None else service.id,
             )

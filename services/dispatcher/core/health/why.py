@@ -35,6 +35,7 @@ from swarmbus.kit.messages.diagnosis import STACK_PREFIX, WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Node, Service, Task, get_stack_name
 from swarmbus.kit.model.status.health_summary import BAD, should_task_run
+from swarmbus.kit.model.status.remedy import get_remedy
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.kit.state.view import StoreView
 
@@ -136,7 +137,7 @@ def _restate_issues(reply: WhyReply, issues: Iterable[Issue]) -> list[Issue]:
             state="failing" if issue.severity == BAD else "needs attention",
             waits_for=f"a fix: {issue.text}",
             since=issue.since,
-            remedy=issue.remedy,
+            **get_remedy(issue).fields,
             failed_task=issue.task,
             issue=issue.key,
         )

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.state.view import StoreView, get_node_name
@@ -27,24 +28,33 @@ def describe_duplicates(view: StoreView, user: str, copies: Sequence[LocalVolume
     return f"{copies[0].name} is on {describe_copies(view, copies)}, so {user} waits unless it already uses one of them"
 
 
-def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) -> str:
-    return f"`swarmctl volume pin {copies[0].name} {format_node_reference(view, copies[0].node_id)}`"
+def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) -> Remedy:
+    return swarmctl("volume pin", copies[0].name, format_node_reference(view, copies[0].node_id))
 
 
-def stale_copy_remedy(view: StoreView, old: LocalVolume) -> str:
+def stale_copy_remedy(view: StoreView, old: LocalVolume) -> Remedy:
     """Return the user's options when only a stale copy of a volume remains."""
     node = format_node_reference(view, old.node_id)
     recovery = get_volume_protection().find_recovery(view, get_volume_key(old.held))
     has_backup = recovery is not None and recovery.has_data
-    restore = f". Or restore the newest backup: `swarmctl volume restore {old.name}`" if has_backup else ""
+    restore = (
+        suggest(". Or restore the newest backup: ", swarmctl("volume restore", old.name)) if has_backup else NO_REMEDY
+    )
     if others := [each for each in list_volume_copies(view, get_volume_key(old.held)) if each.id != old.id]:
-        return (
-            f"compare the copies on {describe_copies(view, [old, *others])}, and pin one, such as with `swarmctl volume pin "
-            f"{old.name} {node}`. To start with an empty volume, remove each with `swarmctl volume rm --node NODE {old.name}`{restore}"
+        return suggest(
+            f"compare the copies on {describe_copies(view, [old, *others])}, and pin one, such as with ",
+            swarmctl("volume pin", old.name, node),
+            ". To start with an empty volume, remove each with ",
+            swarmctl("volume rm --node", Placeholder("NODE"), old.name),
+            restore,
         )
-    return (
-        f"run `swarmctl volume pin {old.name} {node}` to use this copy ({describe_size_and_age(old)}), or run `swarmctl volume rm "
-        f"--node {node} {old.name}` to start with an empty volume{restore}"
+    return suggest(
+        "run ",
+        swarmctl("volume pin", old.name, node),
+        f" to use this copy ({describe_size_and_age(old)}), or run ",
+        swarmctl("volume rm --node", node, old.name),
+        " to start with an empty volume",
+        restore,
     )
 
 

@@ -50,6 +50,7 @@ from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import is_asleep
@@ -62,7 +63,7 @@ class VolumeWaitReason(Struct, frozen=True):
     """The reason that a task can't use its volumes."""
 
     waits_for: str
-    remedy: str
+    remedy: Remedy
     volume: str
     since: float = 0.0
     """The time when the node went down, or 0 if the cause is something else."""
@@ -122,7 +123,7 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
             volume=", ".join(dict.fromkeys(volume.name for volume in volumes)),
             node=get_node_name(view, volumes[0].node_id),
             what=f"{format_name_list(tasks)} {'waits' if len(tasks) == 1 else 'wait'} for {problem}",
-            remedy=_suggest_volume_fix(view, service.name, volumes),
+            **_suggest_volume_fix(view, service.name, volumes).fields,
             service=service.name,
             tasks=tuple(sorted(tasks)),
             since=_node_down_since(view, volumes[0]),
@@ -150,7 +151,7 @@ def _blocked_wake_problems(view: StoreView) -> Iterator[VolumeProblem]:
             volume=reason.volume,
             node=get_node_name(view, volume.node_id),
             what=f"{service.name} is asleep, and can't wake: it would wait for {reason.waits_for}",
-            remedy=reason.remedy,
+            **reason.remedy.fields,
             service=service.name,
             since=reason.since,
         )
@@ -169,7 +170,7 @@ def _unreachable_volume_problems(view: StoreView, volumes: Iterable[LocalVolume]
             volume=volume.name,
             node=name,
             what=f"volume {volume.name} is {problem}; no task currently needs it",
-            remedy=_suggest_volume_fix(view, "", [volume]),
+            **_suggest_volume_fix(view, "", [volume]).fields,
             since=_node_down_since(view, volume),
         )
 
@@ -194,7 +195,7 @@ def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
                     volume=old.name,
                     node=get_node_name(view, old.node_id),
                     what=f"{service.name} waits for {describe_stale_copy(view, old)}",
-                    remedy=stale_copy_remedy(view, old),
+                    **stale_copy_remedy(view, old).fields,
                     service=service.name,
                 )
             elif len(copies) > 1:
@@ -202,7 +203,7 @@ def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
                     volume=mounted.key.name,
                     node=get_node_name(view, copies[0].node_id),
                     what=describe_duplicates(view, service.name, copies),
-                    remedy=f"run {format_volume_pin_command(view, copies)} to choose the copy to use",
+                    **suggest("run ", format_volume_pin_command(view, copies), " to choose the copy to use").fields,
                 )
 
 
@@ -243,17 +244,20 @@ def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) ->
             )
         if len(copies := list_volume_copies(view, key)) > 1:
             pin = format_volume_pin_command(view, copies)
-            remedy = f"choose one of the copies on {describe_copies(view, copies)}, such as with {pin}"
+            remedy = suggest(f"choose one of the copies on {describe_copies(view, copies)}, such as with ", pin)
             return VolumeWaitReason(describe_copy_choice(key), remedy, key.name, needs_user=True)
     return None
 
 
-def _suggest_restore_fix(view: StoreView, job: Service) -> str:
+def _suggest_restore_fix(view: StoreView, job: Service) -> Remedy:
     if not has_job_failed(view, job):
-        return f"wait for the restore, which `swarmctl logs {job.name}` follows"
-    return (
-        f"the restore failed, and `swarmctl logs {job.name}` shows why. Restore the volume again, or run "
-        f"`swarmctl service rm {job.name}` to continue without the backup"
+        return suggest("wait for the restore, which ", swarmctl("logs", job.name), " follows")
+    return suggest(
+        "the restore failed, and ",
+        swarmctl("logs", job.name),
+        " shows why. Restore the volume again, or run ",
+        swarmctl("service rm", job.name),
+        " to continue without the backup",
     )
 
 
@@ -268,16 +272,21 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
                 reported.add((service.id, pinned.id))
                 yield _build_separate_copy_problem(view, service, get_node_name(view, task.node_id), pinned)
             continue
-        node, force = format_node_reference(view, task.node_id), ""
+        node, force = format_node_reference(view, task.node_id), []
         if get_or_build_copy(view, task.node_id, get_volume_key(pinned.held)).moved_to is not None:
-            force = "--force "
+            force = ["--force"]
         yield VolumeProblem(
             volume=pinned.name,
             node=get_node_name(view, task.node_id),
             what=f"{service.name}.{task.slot} uses the copy of {pinned.name} on {node}, but switches to the pinned copy on "
             f"{get_node_name(view, pinned.node_id)} when it restarts",
-            remedy=f"run `swarmctl volume pin {force}{pinned.name} {node}` to keep what the task writes, or run "
-            f"`swarmctl service update --force {service.name}` to switch now",
+            **suggest(
+                "run ",
+                swarmctl("volume pin", *force, pinned.name, node),
+                " to keep what the task writes, or run ",
+                swarmctl("service update --force", service.name),
+                " to switch now",
+            ).fields,
             service=service.name,
         )
 
@@ -317,33 +326,43 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
                 node=get_node_name(view, pinned.node_id),
                 what=f"{name} uses volume {pinned.name} on {describe_copies(view, [pinned])}, which was selected "
                 f"before the cluster knew of the copy on {describe_copies(view, [other])}",
-                remedy=f"compare the copies. To switch, run {format_volume_pin_command(view, [other])} and `swarmctl service "
-                f"update --force {name}`. To keep the copy in use, run {format_volume_pin_command(view, [pinned])}",
+                **suggest(
+                    "compare the copies. To switch, run ",
+                    format_volume_pin_command(view, [other]),
+                    " and ",
+                    swarmctl("service update --force", name),
+                    ". To keep the copy in use, run ",
+                    format_volume_pin_command(view, [pinned]),
+                ).fields,
                 service=name,
             )
 
 
-def _suggest_lost_volume_fix(view: StoreView, pinned: LocalVolume, subject: str, recover: str, discard: str) -> str:
+def _suggest_lost_volume_fix(
+    view: StoreView, pinned: LocalVolume, subject: str, recover: Remedy | str, discard: Remedy
+) -> Remedy:
     """Return the options for a lost volume: another copy, ``recover``, a backup, or the command ``discard``."""
     key = get_volume_key(pinned.held)
     others = [each for each in list_volume_copies(view, key) if not each.kept and not is_on_former_node(view, each)]
     if copies := [each for each in others if each.moved_to is None]:
         nodes, pin = describe_copies(view, copies), format_volume_pin_command(view, copies)
-        recover = f"check the data on {nodes}, and run {pin} if that copy is current. Otherwise, {recover}"
+        recover = suggest(f"check the data on {nodes}, and run ", pin, " if that copy is current. Otherwise, ", recover)
     elif newer := [each for each in others if each.held.written_at > pinned.held.written_at]:
         # A cluster backup records a copy as old even if the data moved back later.
-        pin = f"`swarmctl volume pin --force {pinned.name} {format_node_reference(view, newer[0].node_id)}`"
-        recover = f"{recover}, or run {pin} if you have verified that the old copy there is current and complete"
+        pin = swarmctl("volume pin --force", pinned.name, format_node_reference(view, newer[0].node_id))
+        recover = suggest(
+            recover, ", or run ", pin, " if you have verified that the old copy there is current and complete"
+        )
     if owner := find_volume_owner(view, key):
-        return f"{recover}, or {owner.remedy}"
-    restore = f"run `swarmctl volume restore {pinned.name}` to resume {subject} from the backup, or "
-    restore = restore if get_volume_protection().find_recovery(view, key) is not None else ""
+        return suggest(recover, ", or ", owner.remedy)
+    restore = suggest("run ", swarmctl("volume restore", pinned.name), f" to resume {subject} from the backup, or ")
+    restore = restore if get_volume_protection().find_recovery(view, key) is not None else NO_REMEDY
     has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
     effect = "abandon the data and choose among the other copies" if has_choice else "start with an empty volume"
-    return f"{recover}, or {restore}run `{discard}` to {effect}"
+    return suggest(recover, ", or ", restore, "run ", discard, f" to {effect}")
 
 
-def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> str:
+def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> Remedy:
     """Return the remedy for a volume problem."""
     pinned, name = volumes[0], format_node_reference(view, volumes[0].node_id)
     for volume in volumes:
@@ -351,7 +370,7 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
             return _suggest_restore_fix(view, job)
         if is_on_former_node(view, volume):
             host = "its host" if volume.node_id == UNKNOWN_NODE else get_node_name(view, volume.node_id)
-            discard = f"swarmctl volume rm --force --node {format_node_reference(view, volume.node_id)} {volume.name}"
+            discard = swarmctl("volume rm --force --node", format_node_reference(view, volume.node_id), volume.name)
             same_host = 'for the only manager, see "lost its Raft store" in docs/troubleshooting/disaster-recovery.md'
             join = f"join {host} to this cluster with its state directory ({same_host})"
             return _suggest_lost_volume_fix(view, volume, service or "its tasks", join, discard)
@@ -360,60 +379,74 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
         # After one volume of a lost node is restored, the others can't be moved from that node.
         if lost := next((each for each in volumes if not is_node_up(view.nodes.get(each.node_id))), None):
             return _suggest_volume_node_fix(view, service, lost)
-        move = f"run `swarmctl volume mv {other.name} {name}`; if a volume is a cache, set volume-pin=no on its mount"
+        move = suggest(
+            "run ", swarmctl("volume mv", other.name, name), "; if a volume is a cache, set volume-pin=no on its mount"
+        )
         return (
             _suggest_copy_on_same_node(view, pinned, other) or _suggest_copy_on_same_node(view, other, pinned) or move
         )
     missing = next((volume for volume in volumes if volume.missing), None)
     if missing is not None:
-        discard = f"swarmctl volume pin --force {missing.name} {name}"
+        discard = swarmctl("volume pin --force", missing.name, name)
         return _suggest_lost_volume_fix(view, missing, service or "its tasks", "restore the disk", discard)
     remedy = _suggest_volume_node_fix(view, service, pinned)
     if len(volumes) > 1 and not is_node_up(view.nodes.get(pinned.node_id)):
-        return f"{remedy}. The task also needs {format_name_list(each.name for each in volumes[1:])} from that node"
+        return suggest(
+            remedy, f". The task also needs {format_name_list(each.name for each in volumes[1:])} from that node"
+        )
     return remedy
 
 
-def _suggest_copy_on_same_node(view: StoreView, volume: LocalVolume, other: LocalVolume) -> str:
+def _suggest_copy_on_same_node(view: StoreView, volume: LocalVolume, other: LocalVolume) -> Remedy:
     """Return the remedy if ``volume`` has an unpinned copy next to ``other``, as after a restore of only one of them."""
     copy = get_or_build_copy(view, other.node_id, get_volume_key(volume.held))
     if not copy.held.made_at or copy.moved_to is not None:
-        return ""
-    return (
-        f"{describe_copies(view, [copy])} has both volumes, and its copy of {copy.name} may be newer than the pinned one: "
-        f"run {format_volume_pin_command(view, [copy])} to use it. To keep the pinned copy instead, run `swarmctl volume mv "
-        f"{other.name} {format_node_reference(view, volume.node_id)}`"
+        return NO_REMEDY
+    return suggest(
+        f"{describe_copies(view, [copy])} has both volumes, and its copy of {copy.name} may be newer than the "
+        "pinned one: run ",
+        format_volume_pin_command(view, [copy]),
+        " to use it. To keep the pinned copy instead, run ",
+        swarmctl("volume mv", other.name, format_node_reference(view, volume.node_id)),
     )
 
 
-def _suggest_volume_node_fix(view: StoreView, service: str, pinned: LocalVolume) -> str:
+def _suggest_volume_node_fix(view: StoreView, service: str, pinned: LocalVolume) -> Remedy:
     """Return the remedy for a volume that is being moved, or whose node is drained or down."""
     node, name = view.nodes.get(pinned.node_id), format_node_reference(view, pinned.node_id)
-    activate = f"`swarmctl node activate {name}`"
+    activate = swarmctl("node activate", name)
     is_drained = node is not None and node.spec.availability is Availability.DRAIN
     if pinned.move is not None:
-        return "wait for the remaining data to be copied"
+        return suggest("wait for the remaining data to be copied")
     if node is not None and node.status.state is not NodeState.DOWN:
         if node.spec.availability is Availability.ACTIVE:
-            return f"wait for {name} to reconnect"
+            return suggest(f"wait for {name} to reconnect")
         target = _find_move_target(view, service)
-        move = f", or run `swarmctl volume mv {pinned.name} {target}` to move {service or 'the volume'} to another node"
-        return f"run {activate}{move if target else ''}"
-    start = f"start {name} again" + (f", then {activate}" if is_drained else "")
+        move = suggest(
+            ", or run ",
+            swarmctl("volume mv", pinned.name, target),
+            f" to move {service or 'the volume'} to another node",
+        )
+        return suggest("run ", activate, move if target else "")
+    start = suggest(f"start {name} again", suggest(", then ", activate) if is_drained else "")
     if owner := find_volume_owner(view, get_volume_key(pinned.held)):
-        return f"{start}. If it is permanently lost, {owner.remedy}"
+        return suggest(start, ". If it is permanently lost, ", owner.remedy)
     subject = service or "its tasks"
     recovery = get_volume_protection().find_recovery(view, get_volume_key(pinned.held))
     if recovery is not None and recovery.has_data:
-        restore = (
-            f"{start}. If it is permanently lost, run `swarmctl volume restore {pinned.name}` to resume {subject} from "
-            "the backup"
+        restore = suggest(
+            start,
+            ". If it is permanently lost, run ",
+            swarmctl("volume restore", pinned.name),
+            f" to resume {subject} from the backup",
         )
         if recovery.is_unreachable:
-            return f"{restore}, which is unreachable now: see `swarmctl why {recovery.job_name}`"
+            return suggest(restore, ", which is unreachable now: see ", swarmctl("why", recovery.job_name))
         return restore
-    gone = f"`swarmctl volume rm --force --node {name} {pinned.name}`"
-    return f"{start}. If it is permanently lost, run {gone} to start {subject} on another node with an empty volume"
+    gone = swarmctl("volume rm --force --node", name, pinned.name)
+    return suggest(
+        start, ". If it is permanently lost, run ", gone, f" to start {subject} on another node with an empty volume"
+    )
 
 
 def _find_move_target(view: StoreView, service_name: str) -> str:
@@ -438,9 +471,11 @@ def diagnose_service_volumes(view: PlannerView, service: Service) -> Iterator[Is
     for problem in iter_wrong_copy_problems(view):
         if problem.service == service.name:
             waits_for = f"user action: {problem.what}"
-            yield Issue(about=f"service {service.name}", state="running", waits_for=waits_for, remedy=problem.remedy)
+            yield Issue(
+                about=f"service {service.name}", state="running", waits_for=waits_for, **get_remedy(problem).fields
+            )
 
 
 def build_blocked_wake_finding(service: Service, wait: VolumeWaitReason) -> Issue:
     about = f"service {service.name}"
-    return Issue(about=about, state="asleep", waits_for=wait.waits_for, remedy=wait.remedy, volume=wait.volume)
+    return Issue(about=about, state="asleep", waits_for=wait.waits_for, **wait.remedy.fields, volume=wait.volume)

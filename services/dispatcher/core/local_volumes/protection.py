@@ -12,6 +12,7 @@ from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.status.remedy import Remedy
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import StoreView
 
@@ -27,7 +28,7 @@ class Recovery(Struct, frozen=True, kw_only=True):
 class VolumeOwner(Struct, frozen=True, kw_only=True):
     """Describes a local volume that a feature recovers in its own way, instead of with ``volume restore``."""
 
-    remedy: str
+    remedy: Remedy
     """What to do if the volume is permanently lost, starting with a verb."""
     backed_up_by: str = ""
     """The service that backs up the volume continuously, if any."""

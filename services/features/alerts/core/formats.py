@@ -22,6 +22,7 @@ from swarmbus.features.alerts.core.text import TITLE_MAX, TextNotification, form
 from swarmbus.features.alerts.records import AlertFormat, detect_receiver_format, is_discord_address
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import NO_REMEDY
 from swarmbus.kit.model.syntax.flatten import get_json_key_aliases
 
 SLACK_LENGTH_MAX, DISCORD_LENGTH_MAX, TELEGRAM_LENGTH_MAX = 4000, 2000, 4096
@@ -110,7 +111,7 @@ def _remove_details(message: AlertNotification) -> AlertNotification:
 
     def shorten(issues: tuple[Issue, ...]) -> tuple[Issue, ...]:
         return tuple(
-            replace(each, text=truncate(each.text, TITLE_MAX), last_log_lines="", remedy="") for each in issues
+            replace(each, text=truncate(each.text, TITLE_MAX), last_log_lines="", **NO_REMEDY.fields) for each in issues
         )
 
     return replace(

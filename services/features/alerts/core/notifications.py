@@ -208,7 +208,7 @@ def mark_alert_delivered(alert: Alert, message: AlertNotification) -> Alert:
     reported = {issue.key: issue for issue in alert.notified}
     for issue in message.over:
         reported.pop(issue.key, None)
-    reported |= {issue.key: replace(issue, last_log_lines="") for issue in message.firing}
+    reported |= {issue.key: replace(issue, last_log_lines="", commands=()) for issue in message.firing}
     return replace(alert, notified=tuple(reported.values()), problem="", failing_since=0.0)
 
 

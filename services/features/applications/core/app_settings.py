@@ -24,6 +24,7 @@ from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.status.remedy import Remedy, host_script, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 SERVICES_MAX: Final = 8
@@ -119,16 +120,19 @@ class SettingsAdvice:
         return SettingsReport(
             service=self._name,
             dangers=dangers,
-            remedy="; ".join(self.list_steps(shows_values=False)) if dangers else "",
+            **join_remedies("; ", self._suggest_steps(shows_values=False) if dangers else ()).fields,
             hints=tuple(self.list_steps()) if dangers and not is_offered else (),
             warnings=(*self._list_database_warnings(), *self._list_https_warnings()),
         )
 
-    def list_steps(self, *, shows_values: bool = True) -> Iterator[str]:
+    def list_steps(self) -> Iterator[str]:
+        return map(str, self._suggest_steps(shows_values=True))
+
+    def _suggest_steps(self, *, shows_values: bool) -> Iterator[Remedy | str]:
         """Yield the steps that fix all problems, in order. Without ``shows_values``, they have no current value."""
         settings, assignments = self._settings, []
         if command := self._format_override_command(shows_values=shows_values):
-            yield f"run `{command}`"
+            yield suggest("run ", host_script(command))
             return
         changes = {"SECRET_KEY": "key"} if "weak_key" in settings.left else {}
         for name, change in (settings.changes | changes).items():
@@ -142,9 +146,14 @@ class SettingsAdvice:
         if assignments and not self._app:
             yield f"set these variables in the stack file, and deploy again: {' '.join(assignments)}"
         elif assignments and "needs_build" in settings.left - settings.found:  # Pages fail until collectstatic has run.
-            yield f"run `swarmctl env set {self._app} {' '.join(assignments)} --check-path none && {self._deploy}`"
+            yield suggest(
+                "run ",
+                host_script(
+                    f"swarmctl env set {self._app} {' '.join(assignments)} --check-path none && {self._deploy}"
+                ),
+            )
         elif assignments:
-            yield f"run `swarmctl env set {self._app} {' '.join(assignments)}`"
+            yield suggest("run ", host_script(f"swarmctl env set {self._app} {' '.join(assignments)}"))
         if edits := list(self._list_edits()):
             reason = "no variable controls" if settings.is_complete else "no variable was found for"
             # The probe drops a variable for DEBUG if the hosts need an edit.
@@ -239,16 +248,16 @@ class SettingsAdvice:
 
 def judge_debug_page(spec: ServiceSpec, response: bytes) -> SettingsReport | None:
     """Return the report for a response that only Django's debug mode or Werkzeug's debugger sends."""
-    name, app = spec.annotations.name, shlex.quote(spec.annotations.labels.get(STACK_LABEL, ""))
+    name, app = spec.annotations.name, spec.annotations.labels.get(STACK_LABEL, "")
     if b"<code>DEBUG = True</code>" in response:
         danger = f"{name} runs Django with DEBUG = True, {_DEBUG_RISK}"
-        fix = "set DEBUG = False and ALLOWED_HOSTS in the settings, and deploy again"
+        fix: Remedy | str = "set DEBUG = False and ALLOWED_HOSTS in the settings, and deploy again"
     elif b"EVALEX" in response:
         danger = f"{name} serves Werkzeug's debugger, so error pages show source code and a console to every visitor"
         fix = "remove debug=True, --debug, or FLASK_DEBUG from the application, and deploy again"
         variables = dict(each.partition("=")[::2] for each in spec.task.container.env)
         if is_app_process(spec) and variables.get("FLASK_DEBUG", "").lower() not in {"", "0", "false", "no"}:
-            fix = f"run `swarmctl env set {app} FLASK_DEBUG=0`"
+            fix = suggest("run ", swarmctl("env set", app, "FLASK_DEBUG=0"))
     else:
         return None
-    return SettingsReport(service=name, dangers=(danger,), remedy=fix, hints=(fix,))
+    return SettingsReport(service=name, dangers=(danger,), **suggest(fix).fields, hints=(str(fix),))

@@ -46,6 +46,7 @@ from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Mount, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
     find_local_volume_mounts,
@@ -107,9 +108,12 @@ def get_download_volume(name: str) -> str:
     return f"{name}.download"
 
 
-def format_restore_remedy(name: str) -> str:
-    return (
-        f"run `swarmctl db restore {name} --as {name}-new`, and then `swarmctl db promote {name}-new --replace {name}`"
+def format_restore_remedy(name: str) -> Remedy:
+    return suggest(
+        "run ",
+        swarmctl("db restore", name, "--as", f"{name}-new"),
+        ", and then ",
+        swarmctl("db promote", f"{name}-new", "--replace", name),
     )
 
 

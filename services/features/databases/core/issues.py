@@ -21,6 +21,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.status.remedy import Placeholder, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import StoreView
 
@@ -36,10 +37,10 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
         return None
     name = database.name
     if database.is_preview:
-        return VolumeOwner(remedy=f"run `swarmctl db rm --force {name}`, and deploy the preview again")
+        return VolumeOwner(remedy=suggest("run ", swarmctl("db rm --force", name), ", and deploy the preview again"))
     if key.name == database.instance.archive_volume:
-        pin = f"`swarmctl volume pin --force {key.name} NODE`"
-        return VolumeOwner(remedy=f"run {pin} to start a new archive of {name} on another node")
+        pin = swarmctl("volume pin --force", key.name, Placeholder("NODE"))
+        return VolumeOwner(remedy=suggest("run ", pin, f" to start a new archive of {name} on another node"))
     archiver = _find_archiver(view, database)
     owner = VolumeOwner(
         remedy=definitions.format_restore_remedy(name), backed_up_by="" if archiver is None else archiver.name
@@ -49,10 +50,13 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
         return owner
     slot = definitions.list_member_volumes(database.instance).index(key.name) + 1
     if not has_other_primary(view, server, slot):
-        return replace(owner, remedy=f"check whether the other two members can run; if they cannot, {owner.remedy}")
-    remedy = (
-        f"run `swarmctl volume pin --force {key.name} NODE` to clone member {slot} from the primary, on a node that "
-        "has no other member"
+        return replace(
+            owner, remedy=suggest("check whether the other two members can run; if they cannot, ", owner.remedy)
+        )
+    remedy = suggest(
+        "run ",
+        swarmctl("volume pin --force", key.name, Placeholder("NODE")),
+        f" to clone member {slot} from the primary, on a node that has no other member",
     )
     return replace(owner, remedy=remedy, is_replicated=is_dispensable(view, server, slot))
 
@@ -65,7 +69,7 @@ def find_database_issues(context: IssueContext, service: Service) -> Iterator[Is
         database = definitions.parse_database(service.spec)
     except definitions.InvalidDefinition as reason:
         text = f"service {name} {reason}, so `swarmctl db` cannot manage it"
-        remedy = f"undo the change, which `swarmctl history {name}` shows"
+        remedy = suggest("undo the change, which ", swarmctl("history", name), " shows")
         yield build_service_issue("service", service, WARN, text, "definition", since=changed_at, remedy=remedy)
         return
     if context.now - changed_at >= UNFINISHED_S:
@@ -87,15 +91,15 @@ def _find_incomplete_runtime(context: IssueContext, server: Service, database: D
     reports = context.task_reports.list_reports(archiver, context.now)
     if any(warning.code == "backup-failed" for each in reports for warning in each.report.warnings):
         text = f"database {database.name} has the runtime of 0.4.0, whose backups fail on a node without `file`"
-        remedy = f"run `swarmctl db update {database.name}`, which restarts it"
+        remedy = suggest("run ", swarmctl("db update", database.name), ", which restarts it")
         yield build_service_issue("backup", server, WARN, text, "runtime", since=server.meta.updated_at, remedy=remedy)
 
 
 def _find_unfinished_changes(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:
     name, since = database.name, server.meta.updated_at
-    update = f"run `swarmctl db update {name}`"
+    update = suggest("run ", swarmctl("db update", name))
     if definitions.is_being_removed(server):
-        text, remedy = f"database {name} is partly removed", f"run `swarmctl db rm {name}` again"
+        text, remedy = f"database {name} is partly removed", suggest("run ", swarmctl("db rm", name), " again")
         yield build_service_issue("service", server, WARN, text, "removal", since=since, remedy=remedy)
         return
     if definitions.has_archiver(database) and not database.is_stopped:
@@ -105,7 +109,7 @@ def _find_unfinished_changes(view: StoreView, server: Service, database: Databas
             yield build_service_issue("backup", server, BAD, text, "archiver", since=since, remedy=update)
     if ORIGIN_LABEL not in server.spec.annotations.labels and (source := definitions.find_source_mount(server.spec)):
         text = f"database {name} still mounts volume {source}, from which it was filled"
-        remedy = f"{update}, which restarts it once"
+        remedy = suggest(update, ", which restarts it once")
         yield build_service_issue("volume", server, WARN, text, "source", since=since, remedy=remedy)
 
 
@@ -139,9 +143,9 @@ def _find_unfinished_conversion(context: IssueContext, server: Service, database
         text = f"database {name} is not highly available yet, because its conversion is unfinished"
     else:
         text = f"database {name} has not finished its conversion to a single server"
-    remedy = f"run `swarmctl db update {name}`"
+    remedy = suggest("run ", swarmctl("db update", name))
     if database.is_stopped and not database.is_stopped_to_convert:
-        remedy = f"run `swarmctl db start {name}`, and then `swarmctl db update {name}`"
+        remedy = suggest("run ", swarmctl("db start", name), ", and then ", swarmctl("db update", name))
     if database.is_stopped_to_convert:
         text = f"database {name} is stopped, because its conversion to a single server was interrupted"
     severity = BAD if database.is_stopped_to_convert else WARN
@@ -193,7 +197,7 @@ def _find_missing_job(context: IssueContext, server: Service, database: Database
         lack = "has no remote copy" if instance.archive_volume else "is not backed up"
         text, remedy = (
             f"database {name} {lack}, because it has no backup job",
-            f"as an admin, run `swarmctl db backup {name}`",
+            suggest("as an admin, run ", swarmctl("db backup", name)),
         )
         yield build_service_issue(
             "backup", server, WARN, text, "backup-job", since=server.meta.updated_at, remedy=remedy
@@ -237,18 +241,31 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
             f"database {name} may have outdated data after a cluster restore, because the newer volume {volume.name} "
             "belongs to no database"
         )
-        stack = f" --stack {database.stack}" if database.stack else ""
-        adopt = f"swarmctl db adopt {volume.name} --as {name}-found --engine {database.engine}:VERSION{stack}"
+        stack = ("--stack", database.stack) if database.stack else ()
+        adopt = swarmctl(
+            "db adopt",
+            volume.name,
+            "--as",
+            f"{name}-found",
+            "--engine",
+            Placeholder(f"{database.engine}:VERSION"),
+            *stack,
+        )
         trust = "" if database.is_confined else " (add --unconfined if no operator can have written the data)"
-        remedy = (
-            f"if {name} was promoted or upgraded after the cluster backup, run `swarmctl db stop {name}`, `{adopt}`"
-            f"{trust}, and `swarmctl db promote {name}-found --replace {name}`; otherwise, adopt or remove the volume"
+        remedy = suggest(
+            f"if {name} was promoted or upgraded after the cluster backup, run ",
+            swarmctl("db stop", name),
+            ", ",
+            adopt,
+            f"{trust}, and ",
+            swarmctl("db promote", f"{name}-found", "--replace", name),
+            "; otherwise, adopt or remove the volume",
         )
         if _has_standby_volumes(context.view, volume):  # ``db adopt`` rejects a member's volume.
-            remedy = (
-                f"if {name} was promoted or upgraded after the cluster backup, restore the remote copy with `swarmctl db "
-                f"restore {name} --as {name}-found --from LOCATION`, and promote it; otherwise, remove the volume and "
-                "those of its standbys"
+            remedy = suggest(
+                f"if {name} was promoted or upgraded after the cluster backup, restore the remote copy with ",
+                swarmctl("db restore", name, "--as", f"{name}-found", "--from", Placeholder("LOCATION")),
+                ", and promote it; otherwise, remove the volume and those of its standbys",
             )
         severity = BAD if name in named else WARN
         yield build_service_issue(
@@ -273,7 +290,7 @@ def _find_shared_node(view: StoreView, server: Service, database: Database) -> I
     if others:
         target = min(others, key=lambda each: (each.name, each.id))
         text = f"database {database.name} has its data and its backups on the same node"
-        remedy = f"run `swarmctl volume mv {pinned[1].name} {format_node_reference(view, target.id)}`"
+        remedy = suggest("run ", swarmctl("volume mv", pinned[1].name, format_node_reference(view, target.id)))
         since = max(target.meta.created_at, *(each.meta.created_at for each in pinned))
         yield build_service_issue("backup", server, WARN, text, "same-node", since=since, remedy=remedy)
 

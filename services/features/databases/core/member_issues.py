@@ -29,6 +29,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import get_node_name
 
@@ -99,12 +100,14 @@ def _find_outage(context: IssueContext, server: Service, seen: Observation, stat
     tasks = replication.find_member_tasks(seen).values()
     is_starting = any(each.status.state is TaskState.STARTING for each in tasks)
     wait_s = REJOIN_S if is_starting else FAILOVER_S
-    logs = f"`swarmctl logs {name}`"
+    logs = swarmctl("logs", name)
     if state.writes is Writes.NO_PRIMARY and context.now - since >= wait_s:
         text = f"database {name} has no primary, so it accepts no connections"
-        remedy = (
-            f"bring back the members that are down, because an election needs two that are current; {logs} shows what "
-            f"they wait for. If two are permanently lost, {definitions.format_restore_remedy(name)}"
+        remedy = suggest(
+            "bring back the members that are down, because an election needs two that are current; ",
+            logs,
+            " shows what they wait for. If two are permanently lost, ",
+            definitions.format_restore_remedy(name),
         )
         return build_service_issue("service", server, BAD, text, "primary", since=since, remedy=remedy)
     primary = replication.find_primary(seen)
@@ -113,7 +116,7 @@ def _find_outage(context: IssueContext, server: Service, seen: Observation, stat
         report = replication.find_current_report(seen, primary) if len(tasks) > 1 else None
         if context.now - (report.age_s if report else 0.0) - since >= wait_s:
             text = f"database {name} blocks writes, because no standby confirms its commits"
-            remedy = f"bring back a standby, or wait until one is cloned, which {logs} shows"
+            remedy = suggest("bring back a standby, or wait until one is cloned, which ", logs, " shows")
             return build_service_issue("service", server, BAD, text, "writes", since=since, remedy=remedy)
     return None
 
@@ -130,15 +133,17 @@ def _find_lost_redundancy(
     if lost:
         slot, node = lost[0]
         since, reason = node.status.since, f"member {slot} on {node.name or node.id} is down"
-        remedy = (
-            f"start {format_node_reference(context.view, node.id)} again, or add a node; while the other two members "
-            f"run, a spare node takes over after {REPLACE_AFTER_S / 60:.0f} minutes"
+        remedy = suggest(
+            f"start {format_node_reference(context.view, node.id)} again, or add a node; while the other two "
+            f"members run, a spare node takes over after {REPLACE_AFTER_S / 60:.0f} minutes"
         )
     elif critical and has_managers:
         since, reason = 0.0, f"the managers would lose their quorum without {get_node_name(context.view, critical)}"
-        remedy = f"bring back the managers that are down, or {suggest_new_manager(context)}"
+        remedy = suggest("bring back the managers that are down, or ", suggest_new_manager(context))
     elif context.now - since >= REJOIN_S and state.lacking_slots:
-        remedy = f"run `swarmctl why {name}` and `swarmctl logs {name}` to see what the member waits for"
+        remedy = suggest(
+            "run ", swarmctl("why", name), " and ", swarmctl("logs", name), " to see what the member waits for"
+        )
     else:
         return None
     text = f"database {name} cannot survive another failure, because {reason}"
@@ -153,7 +158,7 @@ def _find_few_managers(context: IssueContext, server: Service) -> Issue | None:
     if (count := context.compute_once(_count_managers)) >= MANAGERS_MIN:
         return None
     text = f"database {server.name} needs {MANAGERS_MIN} managers to fail over reliably, but the cluster has {count}"
-    remedy = f"{suggest_new_manager(context)}, or run `swarmctl db update {server.name} --ha=false`"
+    remedy = suggest(suggest_new_manager(context), ", or run ", swarmctl("db update", server.name, "--ha=false"))
     return build_service_issue("service", server, WARN, text, "managers", remedy=remedy)
 
 
@@ -167,5 +172,7 @@ def _find_old_copies(context: IssueContext, server: Service, database: Database)
         if node is not None and not replication.is_gone(node) and context.now - since >= FAILOVER_S:
             name = format_node_reference(view, node.id)
             text = f"database {server.name} no longer uses the copy of volume {copy.name} on {name}"
-            remedy = f"run `swarmctl volume rm --node {name} {copy.name}`, so that the member can use that node again"
+            remedy = suggest(
+                "run ", swarmctl("volume rm --node", name, copy.name), ", so that the member can use that node again"
+            )
             yield build_service_issue("volume", server, WARN, text, f"{copy.name}@{name}", since=since, remedy=remedy)

@@ -10,6 +10,7 @@ from swarmbus.features.releases.core.remedies import find_rollback_command, list
 from swarmbus.features.releases.records import ReleaseRecord, ReleaseState, decode_releases, is_active_release
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import Remedy
 from swarmbus.kit.state.view import StoreView
 
 
@@ -47,7 +48,7 @@ class ReleaseHistory(StackHistory):
                 return f"release {record.release.number}, which may still resume the update or roll it back"
         return ""
 
-    def format_rollback_command(self, view: StoreView, service: Service) -> str | None:
+    def format_rollback_command(self, view: StoreView, service: Service) -> Remedy | None:
         return find_rollback_command(view, service)
 
 

@@ -5,7 +5,6 @@ Invariant: such a release is an issue until a later release, a rollback, or an u
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from heapq import nlargest
 
@@ -27,6 +26,7 @@ from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Resource, Service, get_stack_name
 from swarmbus.kit.model.status.health_summary import WARN
+from swarmbus.kit.model.status.remedy import Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 
 
@@ -61,7 +61,9 @@ def find_unsafe_settings_issue(context: IssueContext, service: Service) -> Itera
         if report is not None and is_deployed:
             if report.dangers and service.spec.endpoint.ports:
                 text, since = "; ".join(report.dangers), release.finished_at or release.started_at
-                yield build_service_issue("service", service, WARN, text, "settings", since=since, remedy=report.remedy)
+                yield build_service_issue(
+                    "service", service, WARN, text, "settings", since=since, remedy=get_remedy(report)
+                )
             return
 
 
@@ -124,12 +126,12 @@ def _list_subjects(context: IssueContext, record: ReleaseRecord) -> list[tuple[S
     return [(each, summary) for each in others if get_stack_name(each) == release.stack][:1]
 
 
-def _format_remedy(release: Release, command: str) -> str:
-    history = f"`swarmctl stack history {shlex.quote(release.stack)} {release.number}`"
-    remedy = f"read the error with {history}, fix it, and deploy again"
+def _format_remedy(release: Release, command: Remedy) -> Remedy:
+    history = swarmctl("stack history", release.stack, str(release.number))
+    remedy = suggest("read the error with ", history, ", fix it, and deploy again")
     if release.state is ReleaseState.ROLLED_BACK or release.is_partial or not command:
         return remedy
-    return f"{remedy}; to return to the last version that worked, run {command}"
+    return suggest(remedy, "; to return to the last version that worked, run ", command)
 
 
 def _get_change_time(context: IssueContext, service: Service) -> float:

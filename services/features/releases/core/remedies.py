@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 
 from swarmbus.features.releases.records import (
@@ -14,6 +13,7 @@ from swarmbus.features.releases.records import (
     is_same_deployment,
 )
 from swarmbus.kit.model.objects import Resource, Service, get_stack_name
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, swarmctl
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_migration
 from swarmbus.kit.state.view import StoreView
 
@@ -26,12 +26,12 @@ def list_active_releases(view: StoreView, stack: str) -> list[ReleaseRecord]:
     return decode_releases(filter(is_active_release, list_stack_releases(view, stack)))
 
 
-def format_stack_rollback(view: StoreView, service: Service, records: Sequence[ReleaseRecord]) -> str:
-    """Return the stack's rollback command if it gives a service the last version that worked, or an empty string."""
+def format_stack_rollback(view: StoreView, service: Service, records: Sequence[ReleaseRecord]) -> Remedy:
+    """Return the stack's rollback command if it gives a service the last version that worked, or an empty remedy."""
     full = [each for each in records if not each.release.is_partial]
     good = [each for each in full if each.release.state is ReleaseState.SUCCEEDED]
     if not good or _is_left_by_rollback(view, service, full[full.index(good[-1]) :]):
-        return ""
+        return NO_REMEDY
     last, update = good[-1].release, service.update_status
     changed_at = service.meta.updated_at if update is None else update.started_at
     if good[-1] is not full[-1]:
@@ -41,7 +41,7 @@ def format_stack_rollback(view: StoreView, service: Service, records: Sequence[R
     else:  # After a rollback, the next one goes further back instead of undoing it.
         is_last_change = changed_at >= last.started_at and not last.restores
         is_restored = is_last_change and len(good) > 1 and _has_other_version(good[-2], service)
-    return f"`swarmctl stack rollback {shlex.quote(last.stack)}`" if is_restored else ""
+    return swarmctl("stack rollback", last.stack) if is_restored else NO_REMEDY
 
 
 def _is_left_by_rollback(view: StoreView, service: Service, records: Sequence[ReleaseRecord]) -> bool:
@@ -56,8 +56,8 @@ def _has_other_version(record: ReleaseRecord, service: Service) -> bool:
     return spec is not None and not is_same_deployment(spec, service.spec)
 
 
-def find_rollback_command(view: StoreView, service: Service) -> str | None:
-    """Return the stack's rollback command or an empty string, or None if no release made the service's last update.
+def find_rollback_command(view: StoreView, service: Service) -> Remedy | None:
+    """Return the stack's rollback command or an empty remedy, or None if no release made the service's last update.
 
     A release can also change, add, and remove other services, so a rollback of one service isn't enough.
     """

@@ -117,8 +117,8 @@ export function releasesTab(item, state) {
 }
 
 // The leader suggests this command only if it would fix the issue.
-function rollbackLink({ mend }) {
-  const [, stack] = /`swarmctl stack rollback ([\w.-]+)`/.exec(mend) ?? [];
+function rollbackLink({ commands }) {
+  const stack = commands.find(({ argv }) => argv[1] === "stack" && argv[2] === "rollback")?.argv[3];
   const choose = stack && el("a", { class: "button", href: `#/stack/${stack}/releases` }, "Roll back…");
   return choose && api.hasRole("operator") && el("div", { class: "do acts" }, choose);
 }

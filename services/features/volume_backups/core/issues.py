@@ -34,6 +34,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.status.remedy import Remedy, get_remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
@@ -51,10 +52,10 @@ def find_backup_issues(context: IssueContext, job: Service, backup: Backup) -> I
     due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
     stalled = _find_stalled_task(context, job)
     finding = None if stalled is None else diagnose_task(context.view, stalled, context.placements, context.now)
-    remedy = (finding and finding.remedy) or f"run {format_restart_command(job)} to start the backup now"
+    remedy = get_remedy(finding) or suggest("run ", format_restart_command(job), " to start the backup now")
     if problem is not None and not (due_at and problem.backup_state in {BACKUP_WARNING, BACKUP_INCONSISTENT}):
         yield replace(
-            _build_backup_issue(job, name, problem.since, problem.what, problem.remedy),
+            _build_backup_issue(job, name, problem.since, problem.what, get_remedy(problem)),
             severity=BAD if problem.backup_state == BACKUP_LOST else WARN,
             caused_by=cause if problem.backup_state == BACKUP_UNREACHABLE else "",
         )
@@ -113,7 +114,7 @@ def _missed_backup_time(job: Service, now: float) -> float:
     return due if due is not None and now > min(due + BACKUP_OVERDUE_S, following or now) else 0.0
 
 
-def _build_backup_issue(job: Service, volume: str, since: float, text: str, remedy: str) -> Issue:
+def _build_backup_issue(job: Service, volume: str, since: float, text: str, remedy: Remedy) -> Issue:
     return Issue(
         kind="backup",
         id=job.id,
@@ -122,7 +123,7 @@ def _build_backup_issue(job: Service, volume: str, since: float, text: str, reme
         severity=WARN,
         since=since,
         text=text,
-        remedy=remedy,
+        **remedy.fields,
     )
 
 
@@ -135,7 +136,7 @@ def diagnose_backup_job(view: StoreView, service: Service) -> Iterator[Issue]:
             state=problem.backup_state,
             waits_for=waits_for,
             since=problem.since,
-            remedy=problem.remedy,
+            **get_remedy(problem).fields,
         )
 
 
@@ -159,6 +160,6 @@ def diagnose_stores_on_node(view: StoreView, node_id: NodeId) -> Iterator[Issue]
                 state=BACKUP_UNREACHABLE,
                 waits_for=f"the node that stores them: {outage.cause}",
                 since=outage.since,
-                remedy=outage.remedy,
+                **outage.remedy.fields,
                 backups_of=format_name_list(volumes),
             )

@@ -52,6 +52,7 @@ from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import parse_restore_test_failure
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume
@@ -105,8 +106,11 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
             volume=first,
             node="",
             what=f"never backed up: {', '.join(names)}{more}",
-            remedy=f"run `swarmctl volume backup {first} --to NODE:/DIRECTORY --schedule '0 3 * * *'`; if the volume is "
-            "a cache, set volume-pin=no on its mount",
+            **suggest(
+                "run ",
+                swarmctl("volume backup", first, "--to", Placeholder("NODE:/DIRECTORY"), "--schedule", "0 3 * * *"),
+                "; if the volume is a cache, set volume-pin=no on its mount",
+            ).fields,
         )
     for job, backup in jobs.values():
         problem = find_worst_backup_problem(view, job, backup)
@@ -121,9 +125,9 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     """
     name, ref = backup.volume.name, _format_volume_reference(view, backup.volume)
 
-    def build_problem(state: str, description: str, remedy: str, since: float = 0.0) -> VolumeProblem:
+    def build_problem(state: str, description: str, remedy: Remedy, since: float = 0.0) -> VolumeProblem:
         return VolumeProblem(
-            volume=name, node="", what=description, remedy=remedy, since=since, backup_job=job.id, backup_state=state
+            volume=name, node="", what=description, **remedy.fields, since=since, backup_job=job.id, backup_state=state
         )
 
     store = next((each for each in iter_backup_stores(view) if backup_uses_store(backup, *each)), None)
@@ -133,7 +137,9 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     store_tasks = () if store is None else view.tasks_of_service(store[0].id).values()
     started_at = [task.status.applied_at for task in store_tasks if task.status.state is TaskState.RUNNING]
     if outage is None and store is not None and not started_at:
-        outage = Outage(cause=f"service {store[0].name} is not running", remedy=f"fix the issue of {store[0].name}")
+        outage = Outage(
+            cause=f"service {store[0].name} is not running", remedy=suggest(f"fix the issue of {store[0].name}")
+        )
     if outage is not None and outage.is_permanent:
         description = (
             f"{name} has no backup: the node of its destination, {backup.destination[0]}, was removed from the cluster"
@@ -144,7 +150,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         return build_problem(BACKUP_UNREACHABLE, description, outage.remedy, outage.since)
     attempts = _list_backup_attempts(view, job)
     failures = list(takewhile(lambda task: task.status.state is not TaskState.COMPLETE, attempts))
-    rerun = f"fix the cause, then run `swarmctl volume backup {ref}`"
+    rerun = suggest("fix the cause, then run ", swarmctl("volume backup", ref))
     if failures:
         last = failures[0].status
         # Report the backup store as unreachable only if it hasn't started since the backup failed to reach it.
@@ -165,7 +171,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if failure := parse_restore_test_failure(restore_test):
         description = f"the last restore test of {name} failed, {failure}"
-        return build_problem(BACKUP_UNVERIFIED, description, f"`swarmctl volume test-restore {ref}`")
+        return build_problem(BACKUP_UNVERIFIED, description, swarmctl("volume test-restore", ref))
     if attempts and attempts[0].status.error:
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         return build_problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)
@@ -217,9 +223,11 @@ def _find_missing_store_outage(view: StoreView, backup: Backup, ref: str) -> Out
     try:
         find_node(view, location.partition(":")[0])
     except (NotFound, FailedPrecondition):
-        remedy = f"choose a new destination with `swarmctl volume backup {ref} --to DESTINATION`"
+        remedy = suggest(
+            "choose a new destination with ", swarmctl("volume backup", ref, "--to", Placeholder("DESTINATION"))
+        )
         return Outage(cause="its node was removed from the cluster", remedy=remedy, is_permanent=True)
-    remedy = f"run `swarmctl volume backup {ref} --to {location}`, or choose another destination"
+    remedy = suggest("run ", swarmctl("volume backup", ref, "--to", location), ", or choose another destination")
     return Outage(cause="the service that served them was removed", remedy=remedy)
 
 

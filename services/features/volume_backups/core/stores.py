@@ -14,6 +14,7 @@ from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, list_node_bound_volumes
 from swarmbus.kit.state.view import StoreView
 
@@ -22,7 +23,7 @@ class Outage(Struct, frozen=True, kw_only=True):
     """Why backups are unreachable."""
 
     cause: str
-    remedy: str
+    remedy: Remedy
     since: float = 0.0
     is_permanent: bool = False
 
@@ -86,24 +87,32 @@ def find_store_node_outage(view: StoreView, service: Service, store: BackupStore
     """
     if not store.node_id:
         return None
-    node, remove = view.nodes.get(store.node_id), f"`swarmctl service rm {service.name}`"
-    relocate = f"`swarmctl volume backup {volume} --to DESTINATION`"
-    abandon = f"run {remove}, then choose a new destination with {relocate}" if volume else f"run {remove}"
+    node, remove = view.nodes.get(store.node_id), swarmctl("service rm", service.name)
+    relocate = swarmctl("volume backup", volume, "--to", Placeholder("DESTINATION"))
+    abandon = (
+        suggest("run ", remove, ", then choose a new destination with ", relocate)
+        if volume
+        else suggest("run ", remove)
+    )
     if node is None:
         return Outage(cause="its node was removed from the cluster", remedy=abandon, is_permanent=True)
     name, is_drained = format_node_reference(view, node.id), node.spec.availability is Availability.DRAIN
-    activate = f"run `swarmctl node activate {name}`"
+    activate = suggest("run ", swarmctl("node activate", name))
     if node.backed_up_at is not None:
-        remedy = (
-            f"join {node.name or name} to this cluster with its state directory. If it is permanently lost, {abandon}"
+        remedy = suggest(
+            f"join {node.name or name} to this cluster with its state directory. If it is permanently lost, ", abandon
         )
         return Outage(cause=f"node {node.name or name} has not joined the restored cluster", remedy=remedy)
     if node.status.state is NodeState.DOWN:
-        start = f"start {name} again" + (f", then {activate}" if is_drained else "")
-        remedy = f"{start}. If it is permanently lost, {abandon}"
+        start = suggest(f"start {name} again", suggest(", then ", activate) if is_drained else "")
+        remedy = suggest(start, ". If it is permanently lost, ", abandon)
         return Outage(cause=f"node {name} is down", remedy=remedy, since=node.status.since)
     if is_drained:
-        remedy = f"{activate}, or choose a new destination with {relocate}" if volume else f"{activate} or {remove}"
+        remedy = (
+            suggest(activate, ", or choose a new destination with ", relocate)
+            if volume
+            else suggest(activate, " or ", remove)
+        )
         return Outage(cause=f"node {name} is drained", remedy=remedy)
     return None
 

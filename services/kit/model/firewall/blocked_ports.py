@@ -22,6 +22,7 @@ from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus, Servic
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, NodeState, Protocol, PublishMode
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
+from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
@@ -63,11 +64,11 @@ class BlockedPort(NamedTuple):
         return f"{subject} blocks {ports}"
 
     @property
-    def remedy(self) -> str:
+    def remedy(self) -> Remedy:
         goal = "to allow every client, " * self.block.is_limited
         where = {0: "", 1: " on that node"}.get(len(self.nodes), " on each of these nodes")
         saving = "" if is_command_persistent(self.block.tools) else ", and add the rule to the firewall's configuration"
-        return f"{goal}run `{self.command}` as root{where}{saving}"
+        return suggest(f"{goal}run ", host_script(self.command), f" as root{where}{saving}")
 
 
 class NodeFirewalls:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
+from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
 
 _CHAIN: Final = re.compile(r"(?:ip|inet)(?: \w[\w.-]*){2}", re.ASCII)
 _IPTABLES_CHAIN: Final = "ip filter FORWARD"
@@ -48,11 +49,12 @@ def is_valid_chain(chain: str) -> bool:
     return _CHAIN.fullmatch(chain) is not None
 
 
-def explain_blocked_forwarding(chain: str) -> tuple[str, str]:
+def explain_blocked_forwarding(chain: str) -> tuple[str, Remedy]:
     """Return the problem, and the remedy for root."""
     problem = f"firewall chain {chain} blocks forwarding: tasks on overlay networks cannot reach external networks"
     if "firewalld" in chain:
         trust = f"firewall-cmd --permanent --zone=trusted --add-interface={DEVICE_PREFIX}+"
-        return problem, f"{trust} && firewall-cmd --reload"
+        return problem, host_script(f"{trust} && firewall-cmd --reload", backticks=False)
     rules = (f"nft insert rule {chain} {side} '\"{DEVICE_PREFIX}*\"' accept" for side in ("iifname", "oifname"))
-    return problem, f"{' && '.join(rules)}; then add the same rules to the firewall's configuration file"
+    script = host_script(" && ".join(rules), backticks=False)
+    return problem, suggest(script, "; then add the same rules to the firewall's configuration file")

@@ -19,6 +19,7 @@ from swarmbus.kit.model.networking.ingress import (
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.model.status.remedy import Placeholder, host_command, suggest
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
@@ -27,7 +28,7 @@ PAYLOAD_BYTES_MAX = 64 << 10
 """The maximum size of an error page or an htpasswd file. The route table has a copy for each port."""
 BCRYPT_COST_MAX = 14
 """A check at this cost takes about a second, and all services of a gateway worker share one thread for checks."""
-HTPASSWD_HINT = "create the file with `htpasswd -nB USER`"
+HTPASSWD_HINT = suggest("create the file with ", host_command("htpasswd -nB", Placeholder("USER")))
 POLICY_OPTIONS = frozenset(
     {
         "allow", "basic-auth", "compress", "error-page", "forward-auth", "forward-auth-header", "h2c", "http2",

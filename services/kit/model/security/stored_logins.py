@@ -10,7 +10,6 @@ import base64
 import hashlib
 import json
 import re
-import shlex
 from collections.abc import Iterator
 from typing import Final
 
@@ -18,6 +17,7 @@ from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.security.registry_logins import get_login_host
 from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 from swarmbus.kit.model.syntax.image_names import is_stack_name, parse_registry_host
 from swarmbus.kit.model.value import Value
 
@@ -61,10 +61,10 @@ def parse_registry(server: str) -> str:
     return get_image_registry(f"{host}/")
 
 
-def format_login_command(image: str, stack: str) -> str:
-    """Return the command, in backticks, that stores a login for a service's image."""
+def format_login_command(image: str, stack: str) -> Remedy:
+    """Return the command that stores a login for a service's image."""
     flags = ("--stack", stack) if stack else ()
-    return f"`swarmctl registry login {shlex.join((get_image_registry(image), *flags))}`"
+    return swarmctl("registry login", get_image_registry(image), *flags)
 
 
 def get_server_address(registry: str) -> str:

@@ -22,6 +22,7 @@ from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, UpdateState
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
 from swarmbus.kit.model.status.legacy_text import FINAL_PREFIX, parse_finding_task_name
+from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
 ISSUE_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume")
@@ -30,12 +31,12 @@ SAFE_MODE_ID: Final = "safe-mode"
 
 ISSUE_KEYS: Final = (
     "kind", "id", "name", "stack", "severity", "since", "text", "words", "mend", "task", "caused_by", "service_id",
-    "is_unavailable", "may_be_starting",
+    "is_unavailable", "may_be_starting", "commands",
 )  # fmt: skip  # several items per line
-"""The wire and JSON keys of an issue that needs attention. Only these are stored."""
+"""The wire and JSON keys of an issue that needs attention."""
 FINDING_KEYS: Final = (
     "about", "state", "waits_for", "since", "refusals", "nearest", "mend", "failed_task", "port", "is_idle",
-    "volume", "needs_user", "backups_of", "certificate", "is_final", "issue",
+    "volume", "needs_user", "backups_of", "certificate", "is_final", "issue", "commands",
 )  # fmt: skip  # several items per line
 """The wire and JSON keys of a finding."""
 
@@ -59,6 +60,8 @@ class PlacementFailure(Value, frozen=True, kw_only=True):
     """The number of nodes for which this is the first requirement that they fail."""
     remedy: str = field(default="", name="mend")
     """A remedy for this reason."""
+    commands: tuple[SuggestedCommand, ...] = ()
+    """The commands that the remedy shows. Earlier releases send none."""
 
 
 class NearestMiss(Value, frozen=True, kw_only=True):
@@ -100,6 +103,8 @@ class Issue(Value, frozen=True, kw_only=True):
     """The task's last log lines. The client fetches them from the node of ``task``."""
     remedy: str = field(default="", name="mend")
     """The remedy, including the command to run."""
+    commands: tuple[SuggestedCommand, ...] = ()
+    """The commands that the remedy shows. Earlier releases send none."""
     task: str = ""
     """A task whose last log lines might show the cause."""
     caused_by: str = ""

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model.specs import Mount, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
 
@@ -149,7 +150,7 @@ def find_entry_for_database(task: TaskSpec, path: str) -> str:
     return "" if relative.startswith("../") else format_entry(relative, is_file=True)
 
 
-def format_database_remedy(spec: ServiceSpec, paths: Iterable[str]) -> str:
+def format_database_remedy(spec: ServiceSpec, paths: Iterable[str]) -> Remedy:
     """Return the advice that keeps a service's databases. It ends with a command."""
     entries = [find_entry_for_database(spec.task, each) for each in paths]
     advice = ""
@@ -157,7 +158,7 @@ def format_database_remedy(spec: ServiceSpec, paths: Iterable[str]) -> str:
         entries = ["data" if spec.task.driver == "process" else "/data", *filter(None, entries)]
         advice = f"configure the application to store its database in the directory {entries[0]}, and then "
     stack = spec.annotations.labels.get(STACK_LABEL, "")
-    return f"{advice}run `{format_set_command(stack, (*list_persistent_paths(spec), *entries))}`"
+    return suggest(f"{advice}run ", host_script(format_set_command(stack, (*list_persistent_paths(spec), *entries))))
 
 
 def format_set_command(stack: str, entries: Iterable[str]) -> str:

@@ -108,7 +108,7 @@ def _validate_port_payload(payload: StackSecretOrConfig, file: StackFile) -> Non
     if any(payload.name.lower() in get_names(spec) for spec in file.services) and (
         reason := find_problem(payload.data or b"")
     ):
-        raise errors.InvalidArgument.at("data", reason, hint=port_policies.HTPASSWD_HINT if is_secret else "")
+        raise errors.InvalidArgument.at("data", reason, hint=port_policies.HTPASSWD_HINT.text if is_secret else "")
 
 
 def _validate_secret(payload: StackSecretOrConfig, certificates: Iterable[str]) -> SecretSpec:
