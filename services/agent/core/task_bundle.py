@@ -32,7 +32,7 @@ from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Tas
 from swarmbus.kit.model.specs import ConfigSpec, ContainerSpec, FileTarget, Mount, Platform, SecretSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import get_volume_base_name, is_volume_name
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, OriginalTask, parse_original_task
+from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, ORIGINAL_TASK, OriginalTask
 from swarmbus.kit.model.syntax.template_parser import Budget
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.validation.template_limits import (
@@ -175,7 +175,7 @@ def format_task_name(task: Task, spec: SpecVersion) -> str:
 
 def build_template_scope(task: Task, spec: SpecVersion, node: NodeFacts) -> SpecTemplateScope:
     """Return the values that a task's templates can reference. A restore test's copy gets those of its original."""
-    original = parse_original_task(spec.annotations.labels) or OriginalTask(
+    original = ORIGINAL_TASK.decode(spec.annotations.labels) or OriginalTask(
         service_id=task.service_id,
         service_name=spec.annotations.name,
         service_labels=spec.annotations.labels,
@@ -219,7 +219,7 @@ def _resolve_volume_paths(
 
 
 def _resolve_original_volume_paths(spec: SpecVersion, scope: SpecTemplateScope, node: NodeFacts) -> dict[int, str]:
-    original, budget = parse_original_task(spec.annotations.labels), mount_source_template_limits()
+    original, budget = ORIGINAL_TASK.decode(spec.annotations.labels), mount_source_template_limits()
     names = {
         index: render(original.sources[mount.target], scope, "a mount's source", budget)
         for index, mount in enumerate(spec.task.container.mounts)

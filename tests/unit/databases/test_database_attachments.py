@@ -274,7 +274,7 @@ def test_unapproved_template_reaches_admin_only_service_only_if_unchanged() -> N
         inputs = StackAttachments("shop", CATALOG, by_name, [wanted], unapproved, HOST_ACCESS_ONLY)
         return inputs.attach(parse("web: {x-driver: process, command: a}"), {})[0]
 
-    approved, key = attach(NAMED, ()), NAMED.format_template_key("LD_PRELOAD")
+    approved, key = attach(NAMED, ()), NAMED.format_key("LD_PRELOAD")
     assert attach(NAMED, NAMED.entries, approved) == approved
     operators = set_attachments(parse("web: {image: a}")[0], list_attached_databases(approved), CATALOG, None)
     for wanted, current in ((NAMED, operators), (replace(NAMED, templates={"LD_PRELOAD": "/b.so"}), approved)):
@@ -294,3 +294,10 @@ def test_attachment_of_missing_database_is_not_copied_into_admin_only_service() 
     inputs = StackAttachments("shop", Catalog({}, {}, {}), {"shop_web": current}, [], (), HOST_ACCESS_ONLY)
     with pytest.raises(NotFound):
         inputs.attach(parse("web: {x-driver: process, command: a}"), {"shop_web": inputs.list_declared(current)})
+
+
+def test_only_new_request_removes_leftover_templates() -> None:
+    leftover = NAMED.format_key("OLD")
+    stored = {leftover: "1", "@database/other/DATABASE//OLD": "1", "OLD": "1"}
+    assert NAMED.build_changes(stored) == {leftover: None, **NAMED.entries}
+    assert NAMED.build_changes(stored | NAMED.entries) == NAMED.entries

@@ -34,6 +34,7 @@ from swarmbus.kit.model.stacks import DEPLOYED_LABEL, SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
+from swarmbus.kit.model.typed_data.keys import RESERVED_LABEL_PREFIX
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
 from swarmbus.kit.model.workloads import stack_expiry
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
@@ -44,7 +45,6 @@ from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 
-PREFIX: Final = "swarmbus."
 _VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
 
@@ -174,7 +174,7 @@ def _get_label_permissions(label: str) -> LabelPermissions:
 def get_label_denial_reason(target: LabeledObjectType, new: Annotations, old: Mapping[str, str]) -> str:
     """Return the reason that an operator can't replace the labels ``old`` with those of ``new``, or an empty string."""
     for label in sorted({*new.labels, *old}):
-        if not label.lower().startswith(PREFIX) or new.labels.get(label) == old.get(label):
+        if not label.lower().startswith(RESERVED_LABEL_PREFIX) or new.labels.get(label) == old.get(label):
             continue
         rule = _get_label_permissions(label)
         if label not in new.labels:

@@ -132,7 +132,7 @@ class StackAttachments(NamedTuple):
         unapproved = [
             f"{variable}={text}"
             for variable, text in request.templates.items()
-            if request.format_template_key(variable) in self.unapproved and approved.get(variable) != text
+            if request.format_key(variable) in self.unapproved and approved.get(variable) != text
         ]
         if privilege and unapproved:
             check_templates(request.templates)  # The error must not print control characters.

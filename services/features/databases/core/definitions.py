@@ -19,17 +19,14 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.extensions import is_extension_name
+from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN, REMOTE_BACKUP
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
-    DEFINITION_LABEL,
     MEMBER_LABEL,
     MEMBERS,
-    ORIGIN_LABEL,
-    REMOTE_BACKUP_LABEL,
     REMOVING_LABEL,
     ArchiveOrigin,
     Database,
@@ -54,6 +51,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     list_source_names,
     list_volume_sources,
 )
+from swarmbus.kit.model.typed_data.keys import MalformedValue
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.leases import LEASE_SCOPE_LABEL
 
@@ -251,7 +249,7 @@ def is_being_removed(service: Service) -> bool:
 
 def read_database(service: Service) -> Database | None:
     """Return the database whose server this service is, or None for any other service."""
-    if DEFINITION_LABEL not in service.spec.annotations.labels:
+    if not DEFINITION.is_set(service.spec):
         return None
     try:
         return parse_database(service.spec)
@@ -267,13 +265,11 @@ def find_database_by_volume(services: Iterable[Service], volume: str) -> Databas
 
 def parse_database(spec: ServiceSpec) -> Database:
     """Return the database that a server's spec defines. Raises InvalidDefinition."""
-    labels = spec.annotations.labels
-    if DEFINITION_LABEL not in labels:
-        raise InvalidDefinition("is not a managed database")
     try:
-        database = msgspec.json.decode(labels[DEFINITION_LABEL], type=Database)
-        remote_backup = _parse_remote_backup(labels.get(REMOTE_BACKUP_LABEL))
-    except (msgspec.DecodeError, RecursionError) as error:
+        if (database := DEFINITION.parse(spec)) is None:
+            raise InvalidDefinition("is not a managed database")
+        remote_backup = _parse_remote_backup(spec)
+    except MalformedValue as error:
         raise InvalidDefinition(f"has a definition that this version cannot read ({error})") from None
     if setting := _find_malformed_setting(database):
         raise InvalidDefinition(f"has a database definition with an invalid value for {setting}")
@@ -285,10 +281,10 @@ def parse_database(spec: ServiceSpec) -> Database:
     return replace(database, remote_backup=remote_backup, is_stopped=is_stopped, lacks_host_name=lacks_host_name)
 
 
-def _parse_remote_backup(label: str | None) -> RemoteBackup | None:
-    if label == REDACTED_VALUE:
+def _parse_remote_backup(spec: ServiceSpec) -> RemoteBackup | None:
+    if spec.annotations.labels.get(REMOTE_BACKUP.label) == REDACTED_VALUE:
         return RemoteBackup(to="a remote destination")
-    return None if label is None else msgspec.json.decode(label, type=RemoteBackup)
+    return REMOTE_BACKUP.parse(spec)
 
 
 def _find_malformed_setting(database: Database) -> str:
@@ -357,9 +353,7 @@ def has_own_archive(instance: Instance) -> bool:
 
 def read_origin(spec: ServiceSpec) -> Origin | None:
     """Return the origin of a server that hasn't run yet. An origin whose volume the spec doesn't mount doesn't count."""
-    try:
-        origin: Origin = msgspec.json.decode(spec.annotations.labels.get(ORIGIN_LABEL, ""), type=Origin)
-    except (msgspec.DecodeError, RecursionError):
+    if (origin := ORIGIN.read(spec)) is None:
         return None
     return origin if get_source_volume(origin) in {"", *(each.source for each in _list_whole_mounts(spec))} else None
 

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
 from swarmbus.features.databases.core.definitions import list_mounted_volumes
-from swarmbus.features.databases.records import FIRST_NODE_LABEL, ORIGIN_LABEL
+from swarmbus.features.databases.core.service_keys import ORIGIN
+from swarmbus.features.databases.records import FIRST_NODE_LABEL
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
@@ -66,7 +67,7 @@ def restore_without_origin(obj: Object, _backed_up_at: float) -> Object:
 
 
 def _is_new(spec: ServiceSpec) -> bool:
-    return ORIGIN_LABEL in spec.annotations.labels or FIRST_NODE_LABEL in spec.annotations.labels
+    return ORIGIN.is_set(spec) or FIRST_NODE_LABEL in spec.annotations.labels
 
 
 def _has_run(view: PlannerView, service: Service) -> bool:
@@ -92,8 +93,7 @@ def _build_step(view: PlannerView, service: Service) -> AtomicWriteStep:
 def _settle(spec: ServiceSpec) -> ServiceSpec:
     if not _is_new(spec):
         return spec
-    labels = dict(spec.annotations.labels)
-    labels.pop(ORIGIN_LABEL, None)
+    labels = dict(ORIGIN.write(spec, None).annotations.labels)
     constraints = list(spec.task.placement.constraints)
     if constraints[-1:] == [labels.pop(FIRST_NODE_LABEL, None)]:
         constraints.pop()

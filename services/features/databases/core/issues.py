@@ -15,8 +15,9 @@ from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
 from swarmbus.features.databases.core.runtime_versions import read_image_versions
+from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
-from swarmbus.features.databases.records import DEFINITION_LABEL, ORIGIN_LABEL, Database, Engine, Operation
+from swarmbus.features.databases.records import Database, Engine, Operation
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob
@@ -62,7 +63,7 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
 
 
 def find_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
-    if DEFINITION_LABEL not in service.spec.annotations.labels:
+    if not DEFINITION.is_set(service.spec):
         return
     name, changed_at = service.name, service.meta.updated_at
     try:
@@ -107,7 +108,7 @@ def _find_unfinished_changes(view: StoreView, server: Service, database: Databas
         if archiver is None or archiver.spec.mode == Replicated(replicas=0):
             text = f"database {name} is not backed up, because its archiver is {'stopped' if archiver else 'missing'}"
             yield build_service_issue("backup", server, BAD, text, "archiver", since=since, remedy=update)
-    if ORIGIN_LABEL not in server.spec.annotations.labels and (source := definitions.find_source_mount(server.spec)):
+    if not ORIGIN.is_set(server.spec) and (source := definitions.find_source_mount(server.spec)):
         text = f"database {name} still mounts volume {source}, from which it was filled"
         remedy = suggest(update, ", which restarts it once")
         yield build_service_issue("volume", server, WARN, text, "source", since=since, remedy=remedy)
@@ -164,7 +165,7 @@ def _find_unfinished_replacement(context: IssueContext, server: Service, databas
         if pending.operation not in _REPLACEMENTS or new.is_confined > database.is_confined:
             continue
         since = max(server.meta.updated_at, service.meta.updated_at)
-        is_filling = ORIGIN_LABEL in service.spec.annotations.labels and not new.is_stopped
+        is_filling = ORIGIN.is_set(service.spec) and not new.is_stopped
         if (
             is_filling
             or context.now - since < UNFINISHED_S

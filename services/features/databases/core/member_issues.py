@@ -24,7 +24,8 @@ from swarmbus.features.databases.core import definitions, replication
 from swarmbus.features.databases.core.member_replacement import REPLACE_AFTER_S, list_old_copies
 from swarmbus.features.databases.core.placement import MANAGERS_MIN
 from swarmbus.features.databases.core.replication import Observation, Replication, Survival, Writes
-from swarmbus.features.databases.records import ORIGIN_LABEL, Database
+from swarmbus.features.databases.core.service_keys import ORIGIN
+from swarmbus.features.databases.records import Database
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Role, TaskState
@@ -52,7 +53,7 @@ def describe_database(context: IssueContext, service: Service) -> Iterator[str]:
 def find_member_issues(context: IssueContext, service: Service, database: Database) -> Iterator[Issue]:
     few_managers = _find_few_managers(context, service)
     yield from filter(None, (few_managers,))
-    if ORIGIN_LABEL in service.spec.annotations.labels:
+    if ORIGIN.is_set(service.spec):
         return  # Filling the first member can take hours, and the core reports its failures.
     seen = _observe(context, service, database)
     state = replication.assess_replication(seen)

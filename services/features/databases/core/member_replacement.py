@@ -25,7 +25,8 @@ from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.tasks.lifecycle import has_run, is_task_active, is_task_running
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.records import MEMBERS, ORIGIN_LABEL, Database
+from swarmbus.features.databases.core.service_keys import ORIGIN
+from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import LocalVolume, Service, SpecVersion, Task
@@ -143,7 +144,7 @@ def _is_down(view: StoreView, node_id: NodeId) -> bool:
 def is_dispensable(view: StoreView, server: Service, slot: int) -> bool:
     """Return whether the two other members run, and one of them holds the lease."""
     others = [_list_running(view, server, each) for each in range(1, MEMBERS + 1) if each != slot]
-    is_settled = ORIGIN_LABEL not in server.spec.annotations.labels and not definitions.is_being_removed(server)
+    is_settled = not ORIGIN.is_set(server.spec) and not definitions.is_being_removed(server)
     return is_settled and all(others) and has_other_primary(view, server, slot)
 
 

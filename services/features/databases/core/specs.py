@@ -35,17 +35,15 @@ from swarmbus.features.databases.core.definitions import (
 )
 from swarmbus.features.databases.core.definitions import read_database as read_database
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, is_extension_name
+from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN, REMOTE_BACKUP
 from swarmbus.features.databases.core.variable_templates import PASSWORD_MARK, expand_template
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     APP_DATABASE,
     APP_ROLE,
-    DEFINITION_LABEL,
     FIRST_NODE_LABEL,
     MEMBER_LABEL,
     MEMBERS,
-    ORIGIN_LABEL,
-    REMOTE_BACKUP_LABEL,
     Database,
     Engine,
     Origin,
@@ -185,11 +183,8 @@ def build_server_spec(
 ) -> specs.ServiceSpec:
     """Return the spec of a database's server. ``node_id`` selects the node on which a new volume is created."""
     base = build_annotations(database, database.name)
-    labels = {**base.labels, DEFINITION_LABEL: _encode(replace(database, remote_backup=None, lacks_host_name=False))}
-    if database.remote_backup is not None:
-        labels[REMOTE_BACKUP_LABEL] = _encode(database.remote_backup)
-    if origin is not None:
-        labels[ORIGIN_LABEL] = _encode(origin)
+    labels = base.labels | DEFINITION.encode(replace(database, remote_backup=None, lacks_host_name=False))
+    labels |= REMOTE_BACKUP.encode(database.remote_backup) | ORIGIN.encode(origin)
     settings = ServerSettings(
         name=database.name,
         engine=database.engine,
@@ -208,7 +203,7 @@ def build_server_spec(
     task = _build_task(database, references, Program.SERVE, settings, mounts)
     container = replace(
         task.container,
-        env=(*task.container.env, f'{contract.ORIGIN_VARIABLE}={{{{index .Service.Labels "{ORIGIN_LABEL}"}}}}'),
+        env=(*task.container.env, f'{contract.ORIGIN_VARIABLE}={{{{index .Service.Labels "{ORIGIN.label}"}}}}'),
         stop_grace_period_s=contract.STOP_GRACE_PERIOD_S,
         health_check=contract.HEALTH_CHECKS[database.engine],
     )

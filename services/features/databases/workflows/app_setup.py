@@ -113,9 +113,7 @@ async def plan_databases(
         chosen = prefix or choose_prefix(database.engine, name.removeprefix(f"{file.name}_"), prefixes)
         prefixes.add(chosen)
         request = AttachmentRequest(noun=NOUN, name=name, prefix=chosen, templates=dict(need.variables))
-        if request.key not in stack.variables.values:  # An earlier release's `db detach` leaves the templates behind.
-            entries |= {key: None for key in stack.variables.values if key.startswith(request.format_template_key(""))}
-        entries |= request.entries
+        entries |= request.build_changes(stack.variables.values)
         planned = catalog._replace(databases={name: database})
         for spec in filter(is_app_process, file.services):  # Raises an error if the process can't reach the database.
             attaching.set_attachments(spec, [attaching.to_link(request)], planned, None)

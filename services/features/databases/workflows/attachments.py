@@ -114,9 +114,7 @@ async def attach_database(
         request = AttachmentRequest(noun=NOUN, name=name, prefix=chosen, service=target.service, templates=templates)
         earlier = next((each.templates for each in others if each.key == request.key), None)
         check_templates((earlier or {}) | templates)
-        # An earlier release's `db detach` leaves the templates behind.
-        stale = [key for key in old.values if earlier is None and key.startswith(request.format_template_key(""))]
-        return {**dict.fromkeys(stale), **request.entries}
+        return request.build_changes(old.values)
 
     return await _change_requests(context, target.stack, f"db attach {name}", find_changes, deployment)
 

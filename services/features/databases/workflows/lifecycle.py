@@ -25,16 +25,8 @@ from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
 from swarmbus.features.databases.core.member_volumes import SEED_SLOT
 from swarmbus.features.databases.core.placement import can_run_database, check_managers, list_architectures
-from swarmbus.features.databases.records import (
-    DEFINITION_LABEL,
-    MEMBERS,
-    Database,
-    EmptyOrigin,
-    Engine,
-    Instance,
-    Origin,
-    UpgradeOrigin,
-)
+from swarmbus.features.databases.core.service_keys import DEFINITION
+from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine, Instance, Origin, UpgradeOrigin
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import (
     LEASE_S,
@@ -91,7 +83,7 @@ _LOG_LINES: Final = 5
 
 async def list_databases(context: Context) -> tuple[Database, ...]:
     """Return the databases that the user can see, sorted by name."""
-    services = await context.client.services.list(Filters(labels={DEFINITION_LABEL: ""}))
+    services = await context.client.services.list(Filters(labels={DEFINITION.label: ""}))
     return tuple(filter(None, map(read_database, services)))
 
 
@@ -159,7 +151,7 @@ def _parse_server(server: Service) -> Database:
         return definitions.parse_database(server.spec)
     except definitions.InvalidDefinition as reason:
         error = FailedPrecondition(f"service {server.name} {reason}")
-        if DEFINITION_LABEL in server.spec.annotations.labels:
+        if DEFINITION.is_set(server.spec):
             error.add_note(
                 f"if `swarmctl service update` changed it, undo that change: see `swarmctl history {server.name}`"
             )

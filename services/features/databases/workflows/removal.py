@@ -16,7 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.records import MEMBER_LABEL, ORIGIN_LABEL, REMOVING_LABEL, Database, Instance
+from swarmbus.features.databases.core.service_keys import ORIGIN
+from swarmbus.features.databases.records import MEMBER_LABEL, REMOVING_LABEL, Database, Instance
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.attached import fetch_requests, list_attached
 from swarmbus.features.databases.workflows.expiry import remove_expiry
@@ -65,7 +66,7 @@ async def check_removal(context: Context, database: Database, *, force: bool = F
     for service in services:
         if (source := definitions.find_source_mount(service.spec)) in volumes and definitions.read_database(service):
             error = FailedPrecondition(f"cannot remove database {name}: database {service.name} mounts {source}")
-            is_filling = ORIGIN_LABEL in service.spec.annotations.labels
+            is_filling = ORIGIN.is_set(service.spec)
             error.add_note(
                 f"wait until {service.name} runs, or remove it"
                 if is_filling
@@ -152,7 +153,7 @@ def _mark_removed(spec: ServiceSpec, database: Database) -> ServiceSpec:
 def _release(spec: ServiceSpec) -> ServiceSpec:
     """Return a stopped service that can be removed, and that doesn't protect its volumes."""
     labels = {
-        name: value for name, value in spec.annotations.labels.items() if name not in {RETAINED_LABEL, ORIGIN_LABEL}
+        name: value for name, value in spec.annotations.labels.items() if name not in {RETAINED_LABEL, ORIGIN.label}
     }
     return replace(spec, annotations=replace(spec.annotations, labels=labels), mode=Replicated(replicas=0))
 

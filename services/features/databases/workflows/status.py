@@ -12,9 +12,10 @@ import msgspec
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.replication import Observation, Replication, Writes, assess_replication
 from swarmbus.features.databases.core.runtime_versions import parse_version
+from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.core.task_output import TIME_MAX, parse_connections, parse_summary
 from swarmbus.features.databases.core.unfinished import describe_unfinished
-from swarmbus.features.databases.records import ORIGIN_LABEL, Database, Engine
+from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, StoredLocks
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
@@ -221,7 +222,7 @@ def _get_state(
     if database.is_stopped:
         return DatabaseState.STOPPED
     if replication is not None:
-        is_new = ORIGIN_LABEL in server.spec.annotations.labels and not any(each.is_unavailable for each in issues)
+        is_new = ORIGIN.is_set(server.spec) and not any(each.is_unavailable for each in issues)
         return DatabaseState.STARTING if is_new else _STATES[replication.writes]
     if any(each.is_unavailable and each.object_id == server.id for each in issues):
         return DatabaseState.UNAVAILABLE
@@ -230,7 +231,7 @@ def _get_state(
             node = cluster.nodes.get(task.node_id) if task.node_id else None
             is_up = node is not None and node.status.state is NodeState.READY
             return DatabaseState.READY if is_up else DatabaseState.UNAVAILABLE
-    is_filling = ORIGIN_LABEL in server.spec.annotations.labels and definitions.find_source_mount(server.spec)
+    is_filling = ORIGIN.is_set(server.spec) and definitions.find_source_mount(server.spec)
     return DatabaseState.RESTORING if is_filling else DatabaseState.STARTING
 
 

@@ -23,6 +23,8 @@ from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.specs import NetworkAttachmentConfig, SecretReference, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.typed_data.keys import ServiceKey
+from swarmbus.kit.model.typed_data.legacy_forms import RequestEntry, format_request_key, parse_request_key
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL, allow_secret_variables
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, parse_record_revision, without_app_variables
@@ -30,8 +32,6 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 
 ATTACHMENTS_LABEL: Final = "swarmbus.attached"
 """The label of a service that has its attachments as JSON."""
-REQUEST_MARK: Final = "@"
-"""The start of a request's name in a variables record. No variable's name can start with it."""
 
 
 class Attachment(Value, frozen=True, kw_only=True):
@@ -68,28 +68,45 @@ class AttachmentRequest(Value, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """The name of the entry in the variables record. It has every field, because a viewer can read only names."""
-        return f"{REQUEST_MARK}{self.noun}/{self.name}/{self.prefix}/{self.service}"
+        """The name of the request's entry in the variables record."""
+        return self.format_key(None)
 
     @property
     def entries(self) -> dict[str, str]:
         """All of its entries in the variables record. Each template has its own, so that it is approved separately."""
-        return {self.key: "", **{self.format_template_key(name): text for name, text in self.templates.items()}}
+        return {self.key: "", **{self.format_key(name): text for name, text in self.templates.items()}}
 
-    def format_template_key(self, variable: str) -> str:
-        return f"{self.key}/{variable}"
+    def format_key(self, variable: str | None) -> str:
+        return format_request_key(RequestEntry(self.noun, self.name, self.prefix, self.service, variable))
+
+    def build_changes(self, stored: Mapping[str, str]) -> dict[str, str | None]:
+        """Return the changes that add the request to a record's entries. An existing request retains its templates."""
+        # An earlier release's `db detach` leaves the templates behind.
+        stale = () if self.key in stored else _group_templates(stored).get(self.key, {})
+        return {**dict.fromkeys(map(self.format_key, stale)), **self.entries}
+
+
+# Sorting the templates would change the label of services that an earlier release attached, which a plan would show.
+ATTACHMENTS: Final = ServiceKey(ATTACHMENTS_LABEL, msgspec.json.Decoder(tuple[Attachment, ...]), sorts_dicts=False)
+
+
+def _group_templates(entries: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Return the templates by the key of their request, which may not exist."""
+    groups: dict[str, dict[str, str]] = {}
+    for key, text in sorted(entries.items()):
+        if (entry := parse_request_key(key)) is not None and entry.variable is not None:
+            groups.setdefault(format_request_key(entry._replace(variable=None)), {})[entry.variable] = text
+    return groups
 
 
 def parse_requests(entries: Mapping[str, str]) -> tuple[AttachmentRequest, ...]:
     """Return the requests among the entries of a variables record."""
-    keys = sorted(each for each in entries if each.startswith(REQUEST_MARK))
-    templates: dict[str, dict[str, str]] = {key: {} for key in keys if key.count("/") == 3}
-    for key in keys:
-        request, _, variable = key.rpartition("/")
-        if request in templates:
-            templates[request][variable] = entries[key]
-    split = ((key.removeprefix(REQUEST_MARK).split("/"), own) for key, own in templates.items())
-    return tuple(AttachmentRequest(noun=x[0], name=x[1], prefix=x[2], service=x[3], templates=own) for x, own in split)
+    groups = _group_templates(entries)
+    return tuple(
+        AttachmentRequest(noun=x.noun, name=x.name, prefix=x.prefix, service=x.service, templates=groups.get(key, {}))
+        for key in sorted(entries)
+        if (x := parse_request_key(key)) is not None and x.variable is None
+    )
 
 
 def list_stored_requests(configs: Iterable[Config]) -> dict[str, tuple[AttachmentRequest, ...]]:
@@ -104,16 +121,14 @@ def list_stored_requests(configs: Iterable[Config]) -> dict[str, tuple[Attachmen
 
 def describe_entry(name: str) -> str:
     """Describe an entry of a variables record, which is a variable or a request."""
-    requests = parse_requests({name: ""})
-    return next((f"the attachment of {each.noun} {each.name}" for each in requests), name.rpartition("/")[2])
+    if (entry := parse_request_key(name)) is None:
+        return name
+    return entry.variable or f"the attachment of {entry.noun} {entry.name}"
 
 
 def list_attachments(spec: ServiceSpec) -> tuple[Attachment, ...]:
     """Return a service's attachments. A malformed label counts as none."""
-    try:
-        return msgspec.json.decode(spec.annotations.labels.get(ATTACHMENTS_LABEL, "[]"), type=tuple[Attachment, ...])
-    except (msgspec.DecodeError, RecursionError):
-        return ()
+    return ATTACHMENTS.read(spec) or ()
 
 
 def list_own_variables(spec: ServiceSpec) -> set[str]:
@@ -149,11 +164,11 @@ def add_attachment(
     if joins:
         networks = (*networks, NetworkAttachmentConfig(target=NetworkId(network)))
     task = replace(spec.task, container=container, networks=networks)
-    return _with_label(replace(spec, task=task), (*earlier, attachment))
+    return ATTACHMENTS.write(replace(spec, task=task), (*earlier, attachment))
 
 
 def without_attachments(spec: ServiceSpec) -> ServiceSpec:
-    if ATTACHMENTS_LABEL not in spec.annotations.labels:
+    if not ATTACHMENTS.is_set(spec):
         return spec
     attachments, container = list_attachments(spec), spec.task.container
     names = {name for each in attachments for name in each.variables}
@@ -169,18 +184,11 @@ def without_attachments(spec: ServiceSpec) -> ServiceSpec:
     networks = tuple(use for use in spec.task.networks if all(use.target != x.network for x in attachments))
     if is_confined(spec.task):  # Without a network, it would get the host's. No attachment adds a process's first one.
         networks = networks or spec.task.networks[:1]
-    return _with_label(replace(spec, task=replace(spec.task, container=container, networks=networks)), ())
+    return ATTACHMENTS.write(replace(spec, task=replace(spec.task, container=container, networks=networks)), None)
 
 
 def with_attached_network_ids(spec: ServiceSpec, ids: Mapping[str, str]) -> ServiceSpec:
     """Replace the names of networks with their IDs in a service's label."""
     attachments = list_attachments(spec)
     resolved = tuple(replace(each, network=ids.get(each.network, each.network)) for each in attachments)
-    return spec if resolved == attachments else _with_label(spec, resolved)
-
-
-def _with_label(spec: ServiceSpec, attachments: tuple[Attachment, ...]) -> ServiceSpec:
-    labels = {key: value for key, value in spec.annotations.labels.items() if key != ATTACHMENTS_LABEL}
-    if attachments:
-        labels[ATTACHMENTS_LABEL] = msgspec.json.encode(attachments).decode()
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return spec if resolved == attachments else ATTACHMENTS.write(spec, resolved)

@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from swarmbus.features.releases.core.attachments import REQUEST_MARK
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 
 CHANGES_MAX: Final = 30
 _NAMES_MAX: Final = 10
@@ -25,7 +25,7 @@ _SETTING_NAMES: Final = {"endpoint": "ports", "args": "command", "update": "upda
 def summarize_plan(plan: ReleasePlan, current: Mapping[str, ServiceSpec]) -> tuple[ReleaseChange, ...]:
     """Return a plan's changes. ``current`` has the stored specs, because a plan's old specs aren't trusted."""
     if plan.previous_variables is not None:
-        names = [name for name in plan.previous_variables.values if not name.startswith(REQUEST_MARK)]
+        names = [name for name in plan.previous_variables.values if is_variable_key(name)]
         return (ReleaseChange(settings=(_format_names("variable", names) if names else "changed attachments",)),)
     found = (_compare(step.name, current.get(step.name), step.spec) for step in plan.all_steps)
     changes = sorted(filter(None, found), key=lambda each: not (each.old_image and each.image))

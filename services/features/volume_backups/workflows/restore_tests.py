@@ -41,7 +41,7 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_reference_names
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, OriginalTask
+from swarmbus.kit.model.storage.restore_tests import ORIGINAL_TASK, OriginalTask
 from swarmbus.kit.model.storage.volume_copies import build_shell_command
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.kit.model.typed_data.node_reports import has_capability
@@ -345,7 +345,7 @@ def restore_test_spec(
     )
     return replace(
         spec,
-        annotations=specs.Annotations(name=name, labels={ORIGINAL_LABEL: msgspec.json.encode(original).decode()}),
+        annotations=specs.Annotations(name=name, labels=ORIGINAL_TASK.encode(original)),
         mode=specs.Replicated(replicas=1),
         task=replace(
             task,

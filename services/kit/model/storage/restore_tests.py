@@ -6,11 +6,11 @@ and volume names. The client stores these values in a label of the copy, and the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
+from swarmbus.kit.model.typed_data.keys import ServiceKey
 from swarmbus.kit.model.value import Value
 
 ORIGINAL_LABEL: Final = "swarmbus.restore-test.original"
@@ -29,9 +29,4 @@ class OriginalTask(Value, frozen=True, kw_only=True):
     """The sources of the task's volumes by mount target, both before template expansion."""
 
 
-def parse_original_task(labels: Mapping[str, str]) -> OriginalTask | None:
-    """Return the task that a service with these labels is a copy of, or None if the label is missing or invalid."""
-    try:
-        return msgspec.json.decode(labels[ORIGINAL_LABEL], type=OriginalTask)
-    except (KeyError, msgspec.DecodeError):
-        return None
+ORIGINAL_TASK: Final = ServiceKey(ORIGINAL_LABEL, msgspec.json.Decoder(OriginalTask))

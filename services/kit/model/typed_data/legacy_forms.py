@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Network
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmbus.kit.model.firewall.forwarding import is_valid_chain
 from swarmbus.kit.model.firewall.report import RANGES_MAX, BlockedRanges, BlockKind, FirewallReport, is_valid_tool
@@ -111,3 +111,30 @@ HOST_SUBNETS: Final[ReportForm[tuple[IPv4Network, ...]]] = ReportForm(
 )
 HOST_VOLUMES: Final = ReportForm((_HOST_VOLUME, _ALL_HOST_VOLUMES), _format_host_volumes, _parse_host_volumes)
 REPORT_PREFIXES: Final = (*CAPABILITIES.prefixes, _DISK_FULL, _FIREWALL, _SUBNET, *HOST_VOLUMES.prefixes)
+
+# -- attachment requests, as entries of a variables record
+
+
+class RequestEntry(NamedTuple):
+    """Identifies an attachment request, or one of its templates."""
+
+    noun: str
+    name: str
+    prefix: str
+    service: str
+    variable: str | None = None
+    """The template's variable, or None for the request itself."""
+
+
+def is_variable_key(key: str) -> bool:
+    return not key.startswith(_REQUEST)
+
+
+def format_request_key(entry: RequestEntry) -> str:
+    """Return the name of an entry. It has every field, because a viewer can read only names."""
+    return _REQUEST + "/".join(each for each in entry if each is not None)
+
+
+def parse_request_key(key: str) -> RequestEntry | None:
+    parts = key.removeprefix(_REQUEST).split("/")
+    return None if is_variable_key(key) or len(parts) not in {4, 5} else RequestEntry(*parts)

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.core.attachments import REQUEST_MARK, AttachmentRequest, parse_requests
+from swarmbus.features.releases.core.attachments import AttachmentRequest, parse_requests
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
@@ -23,6 +23,7 @@ from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
@@ -48,7 +49,7 @@ class AppVariables(Value, frozen=True, kw_only=True):
 
     @property
     def environment(self) -> dict[str, str]:
-        return {name: value for name, value in self.values.items() if not name.startswith(REQUEST_MARK)}
+        return {name: value for name, value in self.values.items() if is_variable_key(name)}
 
     @property
     def requests(self) -> tuple[AttachmentRequest, ...]:
