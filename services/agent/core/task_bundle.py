@@ -32,7 +32,6 @@ from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Tas
 from swarmbus.kit.model.specs import ConfigSpec, ContainerSpec, FileTarget, Mount, Platform, SecretSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import get_volume_base_name, is_volume_name
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL, ORIGINAL_TASK, OriginalTask
 from swarmbus.kit.model.syntax.template_parser import Budget
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.validation.template_limits import (
@@ -42,6 +41,7 @@ from swarmbus.kit.model.validation.template_limits import (
     secret_config_template_limits,
     spec_template_limits,
 )
+from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL, ORIGINAL_TASK, OriginalTask
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 
 

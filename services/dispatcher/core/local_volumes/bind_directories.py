@@ -30,10 +30,10 @@ from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import SLOT, get_requested_pinning
 from swarmbus.kit.model.storage.mounted_data import locate_data
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL, is_one_off
+from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.model.workloads.writers import has_anti_affinity, is_turned_off

@@ -32,7 +32,6 @@ from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL, LOGIN
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.typed_data.keys import RESERVED_LABEL_PREFIX
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
@@ -42,6 +41,7 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
+from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 

@@ -41,7 +41,6 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_reference_names
-from swarmbus.kit.model.storage.restore_tests import ORIGINAL_TASK, OriginalTask
 from swarmbus.kit.model.storage.volume_copies import build_shell_command
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.kit.model.typed_data.node_reports import has_capability
@@ -51,6 +50,7 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import has_unset_isolation
+from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_TASK, OriginalTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
