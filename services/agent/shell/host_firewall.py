@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from swarmbus.kit.model.firewall.report import FirewallReport
+from swarmbus.kit.model.typed_data.report_types import FirewallReport
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.host_firewall import can_read_firewall, read_host_firewall, read_rules_generation
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed

@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.model.firewall.report import (
     FirewallBlock,
-    FirewallReport,
     find_firewall_block,
     format_open_command,
     is_command_persistent,
 )
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.typed_data.report_types import FirewallReport
 
 FIREWALL_RULE: Final = "blocked by its firewall"
 """The reason for a port that wasn't probed, but that the target's firewall admits no source to."""

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.model.firewall.report import (
-    FirewallReport,
     find_container_block,
     find_firewall_block,
     find_redirect_block,
@@ -23,6 +22,7 @@ from swarmbus.kit.model.firewall.report import (
 )
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.typed_data.report_types import FirewallReport
 from swarmbus.kit.runtime.host.host_firewall import read_firewall_report, read_rules_generation
 from tests.support.hosts.firewalled_host import HostShell, find_missing_requirement
 from tests.support.hosts.netns import BridgedHosts

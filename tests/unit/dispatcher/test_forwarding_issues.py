@@ -6,12 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.kit.model.firewall.forwarding import build_forwarding_report
-from swarmbus.kit.model.firewall.report import FirewallReport
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import DriverConfig, NetworkAttachmentConfig
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.typed_data.report_types import FirewallReport, NodeCapability
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.support.simulated.diagnosis import why
 

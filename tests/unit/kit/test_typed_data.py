@@ -10,13 +10,18 @@ import pytest
 
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import iter_node_attributes
 from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
-from swarmbus.kit.model.firewall.report import BlockedRanges, BlockKind, FirewallReport
 from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data import node_reports
 from swarmbus.kit.model.typed_data.keys import MalformedValue, ReportKey, ServiceKey, declare_report
-from swarmbus.kit.model.typed_data.report_types import HostVolumeReport, NodeCapability
+from swarmbus.kit.model.typed_data.report_types import (
+    BlockedRanges,
+    BlockKind,
+    FirewallReport,
+    HostVolumeReport,
+    NodeCapability,
+)
 from swarmbus.kit.model.value import Value
 from swarmbus.raft.core.schema_compatibility import _iter_value_schema_names
 from tests.support.simulated.convergence import a_service_spec

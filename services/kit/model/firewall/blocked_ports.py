@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.model.firewall.report import (
     FirewallBlock,
-    FirewallReport,
     find_container_block,
     find_firewall_block,
     find_redirect_block,
@@ -24,6 +23,7 @@ from swarmbus.kit.model.states import DataPlane, NodeState, Protocol, PublishMod
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
 from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.typed_data.report_types import FirewallReport
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
 NAMES_MAX: Final = 3

@@ -5,7 +5,6 @@ In nftables, one chain can drop a packet that another chain accepts, so a swarmb
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -13,8 +12,8 @@ import msgspec
 
 from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
+from swarmbus.kit.model.typed_data.report_types import is_valid_chain
 
-_CHAIN: Final = re.compile(r"(?:ip|inet)(?: \w[\w.-]*){2}", re.ASCII)
 _IPTABLES_CHAIN: Final = "ip filter FORWARD"
 """The overlay process adds its own exception to this chain when it starts."""
 _BLOCKING_VERDICTS: Final = {"drop", "reject"}
@@ -42,11 +41,6 @@ def list_blocking_chains(ruleset: list[dict[str, Any]], *, has_ipv6: bool = Fals
 
 def build_forwarding_report(ruleset: list[dict[str, Any]]) -> tuple[str, ...]:
     return tuple(each for each in list_blocking_chains(ruleset) if each != _IPTABLES_CHAIN and is_valid_chain(each))
-
-
-def is_valid_chain(chain: str) -> bool:
-    """Return whether a chain's path has no shell syntax. Admins run the remedy as root."""
-    return _CHAIN.fullmatch(chain) is not None
 
 
 def explain_blocked_forwarding(chain: str) -> tuple[str, Remedy]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from enum import StrEnum
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -23,54 +22,19 @@ from swarmbus.kit.model.firewall.rules import (
 )
 from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.model.value import Value
-
-RANGES_MAX: Final = 128
-"""The size of each ``BlockedRanges``. Further ranges are omitted, so their ports count as unknown."""
-_NAME: Final = r"\w[\w.-]*"
-_TOOL: Final = re.compile(
-    rf"ufw (?:allow|prepend)|firewalld {_NAME} (?:allow|pre)|nft(?: {_NAME}){{3}}"
-    rf"|ip6?tables(?:-legacy|-nft)?(?: {_NAME}){{2}}",
-    re.ASCII,
+from swarmbus.kit.model.typed_data.report_types import (
+    RANGES_MAX,
+    BlockedRanges,
+    BlockKind,
+    FirewallReport,
+    is_valid_tool,
 )
+
 _UFW_CHAIN: Final = re.compile(r"ufw6?-user-input")
-_FIREWALLD_CHAIN: Final = re.compile(rf"(?:filter_)?IN_(?!policy_|allow-host-ipv6_)({_NAME})_(allow|pre)")
+_FIREWALLD_CHAIN: Final = re.compile(r"(?:filter_)?IN_(?!policy_|allow-host-ipv6_)(\w[\w.-]*)_(allow|pre)")
 """Matches the chains of a zone, but not those of a policy."""
 _TASK_PORTS: Final = parse_port_range(f"{TASK_PORTS[0]}-{TASK_PORTS[-1]}")
 _ACCEPT: Final = Rule((), Verdict.ACCEPT)
-
-
-class BlockKind(StrEnum):
-    CLOSED = "closed"
-    LIMITED = "limited"
-    """Some sources or interfaces may be admitted."""
-    FORWARD = "forward"
-    """Applies to the ports that Docker publishes with DNAT."""
-    REDIRECT = "redirect"
-    """Applies to the connections that ``plane=nft`` redirects to a task's port."""
-
-
-class BlockedRanges(NamedTuple):
-    """The ports that one tool blocks in the same way."""
-
-    version: int
-    protocol: Protocol
-    kind: BlockKind
-    ranges: tuple[tuple[int, int], ...]
-    """The first and the last port of each range."""
-    tool: str
-
-    @property
-    def port_count(self) -> int:
-        return sum(last - first + 1 for first, last in self.ranges)
-
-
-class FirewallReport(Value, frozen=True, kw_only=True):
-    blocks: frozenset[BlockedRanges] = frozenset()
-    docker_nat: tuple[int, ...] = ()
-    """The IP versions in which Docker's published ports bypass the rules for the host's own ports."""
-    blocking_chains: tuple[str, ...] = ()
-    """The nftables chains that keep tasks on overlay networks from reaching external networks."""
 
 
 class FirewallBlock(NamedTuple):
@@ -87,11 +51,6 @@ class FirewallBlock(NamedTuple):
     def is_deliberate(self) -> bool:
         """Whether a rule was written to admit some clients to this port."""
         return self.is_limited and not self.is_broad
-
-
-def is_valid_tool(tool: str) -> bool:
-    """Return whether a tool is known and has no shell syntax. Admins run the commands that are built from it as root."""
-    return _TOOL.fullmatch(tool) is not None
 
 
 def build_firewall_report(chains: Iterable[BaseChain], device: str, docker_nat: Collection[int]) -> FirewallReport:

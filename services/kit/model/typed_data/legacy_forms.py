@@ -16,12 +16,19 @@ from ipaddress import IPv4Network
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from swarmbus.kit.model.firewall.forwarding import is_valid_chain
-from swarmbus.kit.model.firewall.report import RANGES_MAX, BlockedRanges, BlockKind, FirewallReport, is_valid_tool
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data.keys import ReportForm
-from swarmbus.kit.model.typed_data.report_types import HostVolumeReport, NodeCapability
+from swarmbus.kit.model.typed_data.report_types import (
+    RANGES_MAX,
+    BlockedRanges,
+    BlockKind,
+    FirewallReport,
+    HostVolumeReport,
+    NodeCapability,
+    is_valid_chain,
+    is_valid_tool,
+)
 
 FIREWALL_ENTRIES_MAX: Final = 32
 """Further entries are omitted, so their ports count as unknown."""

@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
+from typing import Final, NamedTuple
 
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.value import Value
+
+RANGES_MAX: Final = 128
+"""The size of each ``BlockedRanges``. Further ranges are omitted, so their ports count as unknown."""
+_NAME: Final = r"\w[\w.-]*"
+_TOOL: Final = re.compile(
+    rf"ufw (?:allow|prepend)|firewalld {_NAME} (?:allow|pre)|nft(?: {_NAME}){{3}}"
+    rf"|ip6?tables(?:-legacy|-nft)?(?: {_NAME}){{2}}",
+    re.ASCII,
+)
+_CHAIN: Final = re.compile(r"(?:ip|inet)(?: \w[\w.-]*){2}", re.ASCII)
 
 
 class NodeCapability(StrEnum):
@@ -38,3 +51,46 @@ class HostVolumeReport(Value, frozen=True, kw_only=True):
     """In order of priority, because a long list is truncated when it is stored. The order isn't stored."""
     is_complete: bool = False
     """Whether the node has no other host volumes."""
+
+
+class BlockKind(StrEnum):
+    CLOSED = "closed"
+    LIMITED = "limited"
+    """Some sources or interfaces may be admitted."""
+    FORWARD = "forward"
+    """Applies to the ports that Docker publishes with DNAT."""
+    REDIRECT = "redirect"
+    """Applies to the connections that ``plane=nft`` redirects to a task's port."""
+
+
+class BlockedRanges(NamedTuple):
+    """The ports that one tool blocks in the same way."""
+
+    version: int
+    protocol: Protocol
+    kind: BlockKind
+    ranges: tuple[tuple[int, int], ...]
+    """The first and the last port of each range."""
+    tool: str
+
+    @property
+    def port_count(self) -> int:
+        return sum(last - first + 1 for first, last in self.ranges)
+
+
+class FirewallReport(Value, frozen=True, kw_only=True):
+    blocks: frozenset[BlockedRanges] = frozenset()
+    docker_nat: tuple[int, ...] = ()
+    """The IP versions in which Docker's published ports bypass the rules for the host's own ports."""
+    blocking_chains: tuple[str, ...] = ()
+    """The nftables chains that keep tasks on overlay networks from reaching external networks."""
+
+
+def is_valid_tool(tool: str) -> bool:
+    """Return whether a tool is known and has no shell syntax. Admins run the commands that are built from it as root."""
+    return _TOOL.fullmatch(tool) is not None
+
+
+def is_valid_chain(chain: str) -> bool:
+    """Return whether a chain's path has no shell syntax. Admins run the remedy as root."""
+    return _CHAIN.fullmatch(chain) is not None

@@ -22,9 +22,10 @@ from swarmbus.kit.model.firewall.nftables import (
     list_needed_sets,
     parse_nftables,
 )
-from swarmbus.kit.model.firewall.report import FirewallReport, build_firewall_report
+from swarmbus.kit.model.firewall.report import build_firewall_report
 from swarmbus.kit.model.firewall.rules import BaseChain
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.typed_data.report_types import FirewallReport
 from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host.address_monitor import read_uplink_device
 from swarmbus.kit.runtime.host.process_capabilities import find_missing_capabilities
