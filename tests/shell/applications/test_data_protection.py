@@ -23,7 +23,6 @@ from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying import retained_variables
 from swarmbus.features.releases.workflows.planning import volume_trust
-from swarmbus.features.releases.workflows.planning.confinement import with_confinement
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.features.releases.workflows.rollback import rollback
@@ -33,6 +32,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL
+from swarmbus.operations.confinement import with_confinement
 from swarmbus.operations.context import Context
 from tests.shell.applications.test_app_variables import server, store, with_client  # noqa: F401
 from tests.shell.applications.test_manifest_deployments import Output, load

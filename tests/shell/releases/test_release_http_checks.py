@@ -13,12 +13,13 @@ from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
 from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.features.releases.workflows.rollout import http_check, rollout
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import PortConfig
+from swarmbus.operations import http_requests
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.releases.test_releases import Blog, render, run
 from tests.support.running import run_async
@@ -107,7 +108,7 @@ def test_rejected_public_host_does_not_hide_server_error_for_node_address(monkey
         is_allowed = address.host == "10.0.0.5"
         return b"HTTP/1.1 500 Error\r\n\r\n" if is_allowed else b"HTTP/1.1 400 Bad\r\n\r\nInvalid HTTP_HOST header"
 
-    monkeypatch.setattr(http_check, "fetch_response", fetch)
+    monkeypatch.setattr(http_requests, "fetch_response", fetch)
     port = PortConfig(target_port=80, published_port=80)
     address = PublishedAddress(service="web", port=port, host="admin.test", node_address="10.0.0.5", is_http=True)
     assert run_async(http_check.send_http_request(None, "task", address, "/", 5)) == HttpResult("/", 500, "Error")
@@ -160,7 +161,7 @@ def test_rejected_host_is_no_ordinary_response_when_task_is_busy(
             raise TimeoutError
         return b"HTTP/1.1 400 Bad\r\n\r\nInvalid HTTP_HOST header"
 
-    monkeypatch.setattr(http_check, "fetch_response", fetch)
+    monkeypatch.setattr(http_requests, "fetch_response", fetch)
     address = PublishedAddress(service="web", port=PortConfig(target_port=80), host="blog.test", is_http=True)
     result = run_async(http_check.send_http_request(None, "task", address, "/", 5))
     assert (bool(result.rejected_host), result.is_error) == (is_rejected, not is_rejected)

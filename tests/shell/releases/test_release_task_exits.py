@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from swarmbus import Client, DeployFailed
 from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import ReleaseState
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.kit.messages import session
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.states import NodeState, TaskState
 from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, render, run
 from tests.support.waiting import eventually, scaled

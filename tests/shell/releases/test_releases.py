@@ -18,7 +18,6 @@ from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import (
     RELEASE_KIND,
     RELEASES_MAX,
@@ -50,6 +49,7 @@ from swarmbus.kit.messages import session
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Resource, Task
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import describe_address
 from swarmbus.kit.model.security.users import User, UserRole, encode_user_resource
 from swarmbus.kit.model.specs import Annotations, ServiceSpec

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from swarmbus import CanaryStep, Client, DeployFailed, FailedPrecondition, deploy_stack
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollout import http_check
@@ -24,6 +23,7 @@ from swarmbus.features.releases.workflows.stack.variables_record import fetch_va
 from swarmbus.kit.convergence.tracker import Progress, Stage
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL

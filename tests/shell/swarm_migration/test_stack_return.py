@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control import nodes
 from swarmbus.dispatcher.core.control.secrets_configs import CONFIGS, SECRETS, rotate_secret_or_config
-from swarmbus.features.releases.core.rollout.responses import HttpResult, Reach
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.swarm_migration.core import standby
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
@@ -27,6 +26,7 @@ from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NodeId, SecretId
 from swarmbus.kit.model.objects import Secret
+from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import PortConfig

@@ -23,7 +23,6 @@ from swarmbus.agent.drivers.process.spec import check_task_supported
 from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
-from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, with_confinement
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.overlay import JoinNetworksReply
 from swarmbus.kit.model.objects import Network, Node
@@ -40,6 +39,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.operations.confinement import check_nodes_can_confine, with_confinement
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from tests.support.components.process_tasks import bundle_of
 

@@ -9,12 +9,9 @@ from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
 from swarmbus.features.applications.workflows.source.app_detection import default_stack_name, read_app_definition
-from swarmbus.features.applications.workflows.source.summary import (
-    format_app_summary,
-    format_plan_changes,
-    unexpanded_port_warnings,
-)
+from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
 from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
 from swarmbus.features.releases.workflows.planning.build import describe_upload
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.kit.model.ids import ServiceId

@@ -20,7 +20,7 @@ from swarmbus.dispatcher.core.control.services import create_service, update_ser
 from swarmbus.dispatcher.core.health.ports import diagnose_port_policies
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.features.releases.core.rollout.ports import list_checked_ports
+from swarmbus.features.releases.core.rollout.limits import list_checked_ports
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.gateway.core.discovery import render_traefik_config
 from swarmbus.gateway.core.dns import Zone

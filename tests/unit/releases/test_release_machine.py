@@ -13,10 +13,10 @@ from swarmbus.features.releases.core.rollout import events
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.core.rollout.machine import ReleaseMachine
 from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.diagnosis import WhyReply
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.rollback_data import CurrentMounts
 from swarmbus.kit.model.specs import Dependency, EndpointSpec, Global, PortConfig, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState

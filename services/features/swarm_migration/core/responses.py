@@ -9,14 +9,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout import limits
-from swarmbus.features.releases.core.rollout.ports import list_checked_ports
-from swarmbus.features.releases.core.rollout.responses import HttpResult, Reach
+from swarmbus.features.releases.core.rollout.limits import list_checked_ports
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState, DockerTaskState, ManagerHost
 from swarmbus.features.swarm_migration.core.standby import OldService
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Endpoint, Service
+from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import PublishMode, TaskState

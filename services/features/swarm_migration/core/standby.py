@@ -15,7 +15,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.tasks.lifecycle import is_global
-from swarmbus.features.releases.core.rollout.responses import Reach
 from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerService,
     DockerSwarmState,
@@ -25,6 +24,7 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
 )
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec
 from swarmbus.kit.errors import NotFound
+from swarmbus.kit.model.port_responses import Reach
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.constraints import RETURNED_LABEL, STANDBY
 

@@ -19,8 +19,6 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.core.rollout.limits import WATCH_S
-from swarmbus.features.releases.core.rollout.ports import BASELINE_TIMEOUT_S, RESPONSE_TIMEOUT_S
-from swarmbus.features.releases.core.rollout.responses import Reach
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -58,6 +56,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, 
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.port_responses import BASELINE_TIMEOUT_S, RESPONSE_TIMEOUT_S, Reach
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState

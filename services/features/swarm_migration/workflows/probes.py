@@ -10,13 +10,13 @@ from typing import Final
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.core.rollout.ports import RESPONSE_TIMEOUT_S, RETRY_S
-from swarmbus.features.releases.core.rollout.responses import HttpResult, Reach
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
 from swarmbus.features.swarm_migration.workflows.reporting import VerificationFailed
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.port_responses import RESPONSE_TIMEOUT_S, RETRY_S, HttpResult, Reach
 from swarmbus.kit.model.security.control_chars import replace_control_chars
+from swarmbus.operations import http_requests
 from swarmbus.operations.context import Context
 
 CONNECT_TIMEOUT_S: Final = 3.0
@@ -86,15 +86,17 @@ async def _send(client: Client, check: PortCheck, timeout_s: float) -> HttpResul
 
 async def _send_directly(check: PortCheck, endpoint: tuple[str, int], timeout_s: float) -> HttpResult:
     if check.path:
-        return await http_check.follow_redirects(partial(_fetch, check, endpoint), check.address, check.path, timeout_s)
-    if await http_check.is_connection_accepted(partial(_connect, endpoint), timeout_s):
+        return await http_requests.follow_redirects(
+            partial(_fetch, check, endpoint), check.address, check.path, timeout_s
+        )
+    if await http_requests.is_connection_accepted(partial(_connect, endpoint), timeout_s):
         return HttpResult("", is_accepted=True)
     return HttpResult("", detail="the connection was closed")
 
 
 async def _fetch(check: PortCheck, endpoint: tuple[str, int], path: str) -> bytes:
-    async with _connect(endpoint, http_check.format_request(check.address, path)) as chunks:
-        return await http_check.read_response(chunks)
+    async with _connect(endpoint, http_requests.format_request(check.address, path)) as chunks:
+        return await http_requests.read_response(chunks)
 
 
 @asynccontextmanager

@@ -16,10 +16,10 @@ from swarmbus.features.applications.core import app_settings
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice
 from swarmbus.features.applications.workflows.checks.error_pages import fetch_debug_page
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.core.rollout.ports import can_request
 from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.port_responses import can_request
 from swarmbus.kit.model.states import LogStream, MountType
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, list_persistent_paths
 from swarmbus.kit.runtime.tasks import TaskOwner

@@ -23,8 +23,8 @@ from swarmbus.features.applications.detection.python import DEPENDENCY_FILES, fi
 from swarmbus.features.applications.detection.python_imports import list_imported_packages
 from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files
 from swarmbus.features.applications.detection.static_site import MKDOCS, SERVE
-from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.port_responses import PORT_HINT
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.spec.text_files import read_user_file
 

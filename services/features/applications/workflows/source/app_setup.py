@@ -46,18 +46,18 @@ from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, find_sit
 from swarmbus.features.releases.records import VariableChanges
 from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
-from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.providers import StackState, fetch_stack_state, load_setup_provider
 from swarmbus.features.releases.workflows.previews.ttl import record_expiry, with_expiry
 from swarmbus.features.releases.workflows.stack import variables_record
-from swarmbus.features.releases.workflows.stack.generated_secrets import SECRET_BYTES
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.generated_secrets import SECRET_BYTES
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
+from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile

@@ -33,12 +33,9 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
     find_stack_file,
     require_stack_name,
 )
-from swarmbus.features.applications.workflows.source.summary import (
-    format_app_summary,
-    format_plan_changes,
-    unexpanded_port_warnings,
-)
+from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
 from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
 from swarmbus.features.releases.workflows.planning.build import Programs
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan

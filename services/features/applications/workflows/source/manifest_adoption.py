@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,9 +18,8 @@ from msgspec.structs import replace
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
 from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest
 from swarmbus.features.applications.detection.manifests.reader import MANIFEST_FILES, read_app_manifest
-from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
-from swarmbus.features.releases.records import ReleaseState
-from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
+from swarmbus.features.releases.workflows.rollback.rollback_target import has_only_failed
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
@@ -35,7 +33,6 @@ MANIFEST_LABEL: Final = "swarmctl.manifest"
 It isn't a reserved label, because an older leader would not let an operator set one. An adopted manifest supplies
 commands, so if an application has admin-only processes, only their labels count.
 """
-_FAILED: Final = frozenset({ReleaseState.FAILED, ReleaseState.ROLLED_BACK})
 
 
 class Adoption(NamedTuple):
@@ -59,15 +56,6 @@ async def fetch_adoption(context: Context, directory: Path, app: str, existing: 
     adoption = decide_adoption(manifest, label, lasting[0].name if lasting else "", is_first=is_first)
     warnings = tuple(each.replace(APP_NAME, app) for each in adoption.manifest.warnings)
     return adoption._replace(manifest=adoption.manifest._replace(warnings=warnings))
-
-
-async def has_only_failed(context: Context, app: str) -> bool:
-    """Return whether the history is complete, and has no release that may have worked."""
-    with suppress(Unimplemented, NotFound):
-        history = await context.client.releases.list(app)
-        is_complete = bool(history) and history[0].number == 1 and history[0].source != BASELINE_SOURCE
-        return is_complete and all(each.state in _FAILED for each in history)
-    return False
 
 
 def decide_adoption(manifest: AppManifest, label: str, service: str, *, is_first: bool) -> Adoption:

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout.events import Probe, Snapshot
-from swarmbus.features.releases.core.rollout.ports import BASELINE_TIMEOUT_S, list_checked_ports
+from swarmbus.features.releases.core.rollout.limits import list_checked_ports
 from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.core.rollout.responses import HttpResult, Reach
 from swarmbus.features.releases.records import ReleasePlan, ReleaseStatus
 from swarmbus.kit.convergence.tracker import Convergence
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.port_responses import BASELINE_TIMEOUT_S, HttpResult, Reach
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.health_summary import has_recently_restarted

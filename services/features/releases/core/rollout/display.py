@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from swarmbus.features.releases.core.rollout.events import Action, SetInterruptText, ShowProgress
 from swarmbus.features.releases.core.rollout.service import ServiceRelease
 from swarmbus.kit.convergence.verdicts import describe_interrupted_wait
+from swarmbus.kit.model.port_responses import PORT_HINT
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, Stage
 
-PORT_HINT: Final = "the application must listen on the port in the PORT environment variable"
 UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""
 

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from swarmbus.features.releases.core.rollout.failures import PortFailure, TaskFailure
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import ReleaseStatus, ReleaseStep, SettingsReport
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.rollback_data import CurrentMounts
 from swarmbus.kit.model.specs import ServiceSpec

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import ReleaseError
 from swarmbus.kit import errors
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.status.progress import Progress
 

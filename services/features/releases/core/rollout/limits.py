@@ -1,12 +1,19 @@
-"""The periods and deadlines of a release's checks. docs/reference/releases.md lists them."""
+"""The ports, periods, and deadlines of a release's checks. docs/reference/releases.md lists them."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from swarmbus.features.releases.core.verify_settings import get_verify_settings
 from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.kit.model.port_responses import (
+    can_request,
+    get_request_path,
+)
+from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec, UpdateConfig
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.workloads.restarts import RECOVERY_S
 
 WATCH_S: Final = 15.0
@@ -21,6 +28,8 @@ _LONG_DELAY_S: Final = 30.0
 _DELAY_FACTOR_MAX: Final = 5.0
 SEARCHED_LINES: Final = 200
 """The number of log lines to search. A traceback, or a server's shutdown messages, can follow the decisive line."""
+PORTS_MAX: Final = 20
+"""The number of ports of a service that are checked. A range of passive FTP ports has hundreds."""
 
 
 def get_chosen_watch_period(spec: ServiceSpec, plan: ReleasePlan) -> float | None:
@@ -60,3 +69,18 @@ def get_stall_limit(spec: ServiceSpec, plan: ReleasePlan, *, is_working: bool) -
     update_s = max(each.delay_s + each.monitor_s for each in (spec.update, spec.rollback))
     base_s = max(LONG_WORK_S if is_working else STALL_S, get_verify_settings(spec).timeout_s or 0.0)
     return base_s + health_s + update_s + container.stop_grace_period_s + 2 * get_watch_period(spec, plan)
+
+
+def list_checked_ports(
+    addresses: Sequence[PublishedAddress], spec: ServiceSpec, plan: ReleasePlan
+) -> list[tuple[PublishedAddress, str]]:
+    """Return the addresses to check, each with the path to request, or an empty one to open only a connection."""
+    own = get_verify_settings(spec).path
+    if not (path := plan.check_path if own is None else own):
+        return []
+    tcp = sorted((each for each in addresses if each.port.protocol is Protocol.TCP), key=lambda each: not each.is_http)
+    is_all_http = spec.annotations.name in plan.built or (own is not None and not any(each.is_http for each in tcp))
+    return [
+        (each, get_request_path(each, path) if can_request(each) and (each.is_http or is_all_http) else "")
+        for each in tcp[:PORTS_MAX]
+    ]

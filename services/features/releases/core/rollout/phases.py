@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from swarmbus.features.releases.core.rollout.earlier_runs import EarlierRuns
 from swarmbus.features.releases.core.rollout.events import Probe, Snapshot
-from swarmbus.features.releases.core.rollout.responses import HttpResult
 from swarmbus.features.releases.records import ReleaseStep
+from swarmbus.kit.model.port_responses import HttpResult
 
 
 class AwaitingPromotion(Struct, frozen=True):

@@ -16,61 +16,25 @@ from msgspec.structs import replace
 from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.core.rollout.events import Action, Note, Probe
 from swarmbus.features.releases.core.rollout.failures import PortFailure
-from swarmbus.features.releases.core.rollout.responses import HttpResult, Reach, find_allowed_hosts
+from swarmbus.features.releases.core.rollout.limits import list_checked_ports
 from swarmbus.features.releases.core.verify_settings import get_verify_settings
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import WILDCARD
 from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.port_responses import (
+    GUESS_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
+    RETRY_S,
+    HttpResult,
+    Reach,
+    find_allowed_hosts,
+)
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
-from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import Protocol, ProxyVersion
 
-RESPONSE_TIMEOUT_S: Final = 30.0
-"""How long a web server has to respond, which is also the limit of Heroku's router."""
-GUESS_TIMEOUT_S: Final = 10.0
-"""How long to wait for a response from a port that may not serve HTTP."""
-BASELINE_TIMEOUT_S: Final = 5.0
-"""The same limit for the previous version, whose check delays the release."""
-RETRY_S: Final = 1.0
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
-PORTS_MAX: Final = 20
-"""The number of ports of a service that are checked. A range of passive FTP ports has hundreds."""
 _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
-
-
-def can_request(address: PublishedAddress) -> bool:
-    """Return whether a task can understand a plain HTTP/1.1 request on a port."""
-    ingress = address.port.ingress
-    return (
-        address.port.protocol is Protocol.TCP
-        and ingress.proxy_to is ProxyVersion.NONE
-        and not (ingress.sni and not ingress.tls_secret)  # The task expects TLS.
-        and not (ingress.http is not None and ingress.http.h2c)  # The task expects HTTP/2.
-    )
-
-
-def get_request_path(address: PublishedAddress, path: str) -> str:
-    """Return the path to request from a task. The check bypasses the gateway, which would strip a prefix."""
-    http = address.port.ingress.http
-    root = "" if http is not None and http.strip_prefix else address.path
-    return (root if path == "/" else path) or "/"
-
-
-def list_checked_ports(
-    addresses: Sequence[PublishedAddress], spec: ServiceSpec, plan: ReleasePlan
-) -> list[tuple[PublishedAddress, str]]:
-    """Return the addresses to check, each with the path to request, or an empty one to open only a connection."""
-    own = get_verify_settings(spec).path
-    if not (path := plan.check_path if own is None else own):
-        return []
-    tcp = sorted((each for each in addresses if each.port.protocol is Protocol.TCP), key=lambda each: not each.is_http)
-    is_all_http = spec.annotations.name in plan.built or (own is not None and not any(each.is_http for each in tcp))
-    return [
-        (each, get_request_path(each, path) if can_request(each) and (each.is_http or is_all_http) else "")
-        for each in tcp[:PORTS_MAX]
-    ]
 
 
 class _Port:

@@ -16,7 +16,6 @@ from swarmbus.features.releases.core.rollout.crashes import CrashCount
 from swarmbus.features.releases.core.rollout.events import Action, Note, Resume, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, TaskFailure
 from swarmbus.features.releases.core.rollout.ports import PortChecks
-from swarmbus.features.releases.core.rollout.responses import Reach
 from swarmbus.features.releases.core.rollout.service_states import (
     Baseline,
     Checks,
@@ -46,6 +45,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.port_responses import Reach
 from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_occurrence_count

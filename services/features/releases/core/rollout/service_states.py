@@ -18,9 +18,9 @@ from msgspec import Struct
 from swarmbus.features.releases.core.rollout.crashes import CrashCount
 from swarmbus.features.releases.core.rollout.failures import Failure
 from swarmbus.features.releases.core.rollout.ports import PortChecks
-from swarmbus.features.releases.core.rollout.responses import Reach
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.port_responses import Reach
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.progress import Progress
 

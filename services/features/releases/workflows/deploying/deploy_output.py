@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
-from swarmbus.features.releases.records import ReleaseStatus
+from swarmbus.features.releases.records import PlanAction, ReleaseStatus
+from swarmbus.features.releases.workflows.planning.plan import IMAGE, SIGNS, VERIFY_FIELD_PREFIX, DeploymentPlan
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress, describe_address
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.scaling import is_asleep
+from swarmbus.spec.field_differences import FieldDifference
+
+_REPLICAS: Final = "mode.replicas"
+_INTERNAL_FIELDS: Final = ("annotations.labels.swarmbus.", "task.placement.platforms")
+"""The prefixes of spec fields that a deployment sets for its own bookkeeping. Changes to them aren't shown."""
+_SPEC_SECTIONS: Final = frozenset({"annotations", "task", "container", "endpoint"})
+"""Spec sections that are left out when a changed field is named, because their names mean nothing to users."""
 
 
 def format_deploy_result(
@@ -61,3 +70,39 @@ def format_reports(status: ReleaseStatus) -> Iterator[str]:
         hints = [f"  hint: {hint}" for hint in report.hints]
         printed = {note for each in status.errors if each.service == report.service for note in each.notes}
         yield from ["  hint: the steps under the error above fix this too"] if hints and {*hints} <= printed else hints
+
+
+def format_plan_changes(plan: DeploymentPlan, *, has_unbuilt_images: bool = False) -> list[str]:
+    """Return one line per created or removed object, and one per change with all the services that it affects."""
+    payloads = (each for each in (*plan.provided, *plan.payloads) if each.verb != PlanAction.LEAVE)
+    lines = [f"{SIGNS.get(each.verb, '~')} {each.verb} {each.noun} {each.name}" for each in payloads]
+    updates: dict[str, list[str]] = {}
+    for step in plan.steps:
+        if step.verb is PlanAction.UPDATE:
+            changes = ", ".join(_format_differences(step.differences)) if step.differences else "runs again"
+            updates.setdefault(changes, []).append(step.name)
+        elif step.verb is not PlanAction.LEAVE:
+            lines.append(f"{SIGNS[step.verb]} {step.verb.value} service {step.name}")
+    lines += [
+        f"{SIGNS[PlanAction.UPDATE]} update service {', '.join(names)}: {summary}"
+        for summary, names in updates.items()
+        if summary
+    ]
+    unchanged = "services are updated if their images change" if has_unbuilt_images else "nothing has changed"
+    return [f"  {line}" for line in lines] or [unchanged]
+
+
+def _format_differences(differences: Iterable[FieldDifference]) -> Iterator[str]:
+    others: dict[str, None] = {}
+    for each in differences:
+        if each.field == IMAGE:
+            yield f"{format_short_image(each.old)} → {format_short_image(each.new)}"
+        elif each.field == _REPLICAS:
+            yield f"replicas {each.old or 0} → {each.new or 0}"
+        elif each.field == "autoscale.is_pinned" and not each.new:
+            yield "removes the pinned replica count"
+        elif each.field.startswith(VERIFY_FIELD_PREFIX):
+            others["x-verify"] = None
+        elif not each.field.startswith(_INTERNAL_FIELDS):
+            others[next(part for part in each.field.split(".") if part not in _SPEC_SECTIONS).replace("_", " ")] = None
+    yield from others

@@ -19,7 +19,6 @@ from swarmbus.features.releases.records import PlanAction, concurrent_change_err
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.build import package_apps, specs_for_plan
-from swarmbus.features.releases.workflows.planning.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.features.releases.workflows.planning.drift import find_manual_changes
 from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.features.releases.workflows.planning.handovers import check_unlisted_writers, fetch_volume_notices
@@ -43,7 +42,6 @@ from swarmbus.features.releases.workflows.planning.retained import (
 )
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
-from swarmbus.features.releases.workflows.stack.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.features.releases.workflows.stack.last_applied import get_stored_fingerprint
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.variables_record import (
@@ -66,8 +64,10 @@ from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
+from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.resolution import resolve_image_digests
 from swarmbus.operations.scaling import list_scaling_warnings

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.attachments import list_attachments
+from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
 from swarmbus.features.releases.records import (
     REJECTION_S,
     Release,
@@ -27,17 +28,23 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.stack.last_applied import file_settable_spec
 from swarmbus.features.releases.workflows.stack.options import load_stack
 from swarmbus.features.releases.workflows.stack.versions import parse_image_version
-from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion, is_migration
+from swarmbus.kit.model.workloads.completion import (
+    Completion,
+    get_completion,
+    get_permitted_completion,
+    is_migration,
+)
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 _NAMED: Final = re.compile(r"""(?m)^name:\s*["']?([\w.-]+)["']?\s*(?:#.*)?$""")
+_FAILED: Final = frozenset({ReleaseState.FAILED, ReleaseState.ROLLED_BACK})
 
 
 class RollbackTarget(NamedTuple):
@@ -217,3 +224,12 @@ def _get_content(specs: Mapping[str, ServiceSpec], one_time: Container[str]) -> 
         for name, spec in specs.items()
         if name not in one_time and get_completion(spec, ()) is not Completion.ONCE
     }
+
+
+async def has_only_failed(context: Context, app: str) -> bool:
+    """Return whether the history is complete, and has no release that may have worked."""
+    with suppress(Unimplemented, NotFound):
+        history = await context.client.releases.list(app)
+        is_complete = bool(history) and history[0].number == 1 and history[0].source != BASELINE_SOURCE
+        return is_complete and all(each.state in _FAILED for each in history)
+    return False

@@ -7,11 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout.display import PORT_HINT
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
-from swarmbus.features.releases.core.rollout.responses import Reach
 from swarmbus.features.releases.core.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.records import HintScope, ReleasePlan
 from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
@@ -21,6 +19,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.port_responses import PORT_HINT, Reach
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix

@@ -1,4 +1,4 @@
-"""The result of a request or a connection to a task's port."""
+"""The check of a task's port with a request or a connection: its path, its timeouts, and its result."""
 
 from __future__ import annotations
 
@@ -6,9 +6,19 @@ from enum import IntEnum
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
+from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import Protocol, ProxyVersion
 
 _NOT_READY: Final = frozenset({HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
+RESPONSE_TIMEOUT_S: Final = 30.0
+"""How long a web server has to respond, which is also the limit of Heroku's router."""
+GUESS_TIMEOUT_S: Final = 10.0
+"""How long to wait for a response from a port that may not serve HTTP."""
+BASELINE_TIMEOUT_S: Final = 5.0
+"""The same limit for the previous version, whose check delays the release."""
+RETRY_S: Final = 1.0
+PORT_HINT: Final = "the application must listen on the port in the PORT environment variable"
 
 
 class Reach(IntEnum):
@@ -83,3 +93,21 @@ def find_allowed_hosts(spec: ServiceSpec) -> dict[str, str]:
     """Return the variables that list the hosts that an application allows, unless they are empty."""
     variables = {name: value for name, _, value in (each.partition("=") for each in spec.task.container.env)}
     return {name: value for name, value in variables.items() if name.endswith("ALLOWED_HOSTS") and value}
+
+
+def can_request(address: PublishedAddress) -> bool:
+    """Return whether a task can understand a plain HTTP/1.1 request on a port."""
+    ingress = address.port.ingress
+    return (
+        address.port.protocol is Protocol.TCP
+        and ingress.proxy_to is ProxyVersion.NONE
+        and not (ingress.sni and not ingress.tls_secret)  # The task expects TLS.
+        and not (ingress.http is not None and ingress.http.h2c)  # The task expects HTTP/2.
+    )
+
+
+def get_request_path(address: PublishedAddress, path: str) -> str:
+    """Return the path to request from a task. The check bypasses the gateway, which would strip a prefix."""
+    http = address.port.ingress.http
+    root = "" if http is not None and http.strip_prefix else address.path
+    return (root if path == "/" else path) or "/"
