@@ -23,13 +23,10 @@ from swarmbus.features.releases.workflows.deploy import (
     StrPath,
     build_deploy_options,
     build_deploy_result,
-    check_resolve_mode,
+    build_dry_run_result,
     create_api_deployment,
     to_absolute_paths,
 )
-from swarmbus.features.releases.workflows.planning.apply import with_failed_jobs
-from swarmbus.features.releases.workflows.planning.planner import plan_stack
-from swarmbus.features.releases.workflows.stack.options import parse_check_path, parse_failure_action
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.operations.context import ProgressCallback, Workflow
@@ -81,28 +78,24 @@ async def deploy_directory(
         )
     options = replace(
         build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
-        check_path=None if check_path == AS_BEFORE else parse_check_path(check_path, "check_path"),
-        rolls_back=parse_failure_action(failure_action, "failure_action"),
         drops_settings=drop_settings,
         env_files=to_absolute_paths(env_files),
         allows_unset_variables=allow_unset_variables,
         prune=prune,
-        resolve_image=check_resolve_mode(resolve_image),
+        resolve_image=resolve_image,
         with_registry_auth=with_registry_auth,
         take_over=replace_existing,
         wait=wait and not dry_run,
     )
-    deployment = create_api_deployment(client, options, progress)
+    deployment = create_api_deployment(client, options, progress, check_path=check_path, failure_action=failure_action)
     if rollback:
         return await build_deploy_result(
             deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
         )
     offer = SetupOffer(is_accepted=setup, command="deploy_directory(..., setup=True)")
     if dry_run:
-        file, _ = await load_app_directory(deployment.context, path, options, offer, is_dry_run=True)
-        _, plan = await plan_stack(deployment.context, file, options)
-        plan = replace(plan, provided=(*offer.planned_steps, *plan.provided))
-        return await build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+        file, _ = await load_app_directory(deployment.context, path, deployment.options, offer, is_dry_run=True)
+        return await build_dry_run_result(deployment, file, offer.planned_steps)
     try:
         result = await build_deploy_result(deployment, await deploy_app(deployment, path, offer))
     except SwarmError as error:

@@ -35,6 +35,8 @@ from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 StrPath = str | os.PathLike[str]
 AS_BEFORE = "as-before"
@@ -112,31 +114,36 @@ async def deploy_stack(
     """
     options = replace(
         build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
-        check_path=None if check_path == AS_BEFORE else parse_check_path(check_path, "check_path"),
-        rolls_back=parse_failure_action(failure_action, "failure_action"),
         drops_settings=drop_settings,
         allows_unset_variables=allow_unset_variables,
         env_files=to_absolute_paths(env_files),
         profiles=(profiles,) if isinstance(profiles, str) else tuple(profiles),
         prune=prune,
-        resolve_image=check_resolve_mode(resolve_image),
+        resolve_image=resolve_image,
         with_registry_auth=with_registry_auth,
         wait=wait and not dry_run,
     )
     inline = [] if content is None else [(str(Path.cwd() / "<content>"), content)]
-    deployment = create_api_deployment(client, options, progress)
+    deployment = create_api_deployment(client, options, progress, check_path=check_path, failure_action=failure_action)
     async with report_rejection(deployment, "" if dry_run else options.name):
         sources = [await asyncio.to_thread(read_stack_file, str(path)) for path in to_absolute_paths(files)] + inline
     if not sources:
         raise InvalidArgument.at("files", "must name a stack file", hint="pass a path, or the file's text as content")
     if not dry_run:
         return await build_deploy_result(deployment, await deploy_sources(deployment, sources))
-    file = await load_stack(deployment.context, sources, options)
-    _, plan = await plan_stack(deployment.context, file, options)
+    return await build_dry_run_result(deployment, await load_stack(deployment.context, sources, deployment.options))
+
+
+async def build_dry_run_result(
+    deployment: Deployment, file: StackFile, setup: Sequence[ObjectDeployStep] = ()
+) -> DeployResult:
+    """Return the changes that a deployment would make, after the steps in ``setup``."""
+    _, plan = await plan_stack(deployment.context, file, deployment.options)
+    plan = replace(plan, provided=(*setup, *plan.provided))
     return await build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
 
 
-def check_resolve_mode(mode: str) -> str:
+def _check_resolve_mode(mode: str) -> str:
     if mode not in {ALWAYS, CHANGED, NEVER}:
         raise InvalidArgument.at("resolve_image", f"must be {ALWAYS}, {CHANGED}, or {NEVER}", str(mode))
     return mode
@@ -177,7 +184,21 @@ class _ProgressObserver(DeploymentObserver):
         return report_progress
 
 
-def create_api_deployment(client: Client, options: DeployOptions, progress: ProgressCallback | None) -> Deployment:
+def create_api_deployment(
+    client: Client,
+    options: DeployOptions,
+    progress: ProgressCallback | None,
+    *,
+    check_path: str | None,
+    failure_action: str,
+) -> Deployment:
+    """Return a deployment whose options include the API's arguments for the checks. Raises InvalidArgument."""
+    options = replace(
+        options,
+        check_path=None if check_path == AS_BEFORE else parse_check_path(check_path, "check_path"),
+        rolls_back=parse_failure_action(failure_action, "failure_action"),
+        resolve_image=_check_resolve_mode(options.resolve_image),
+    )
     reporter = CallbackReporter(progress)
     return Deployment(Context(client, reporter), options, _ProgressObserver(reporter))
 

@@ -17,17 +17,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.core.rollout.limits import WATCH_S
 from swarmbus.features.releases.records import (
-    PlanAction,
     ReleasePlan,
-    ReleaseStatus,
-    ReleaseStep,
 )
+from swarmbus.features.releases.workflows.rollout.adoption import roll_out_specs
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_exit
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.swarm_migration.core import responses, standby
 from swarmbus.features.swarm_migration.core.data_locations import list_written
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
@@ -153,7 +149,7 @@ class Cutover(DeploymentObserver):
         await self._wait_until_stopped(olds, {})
         await self._check_writers(olds, is_rollback=False)
         try:
-            await self._start_in_swarmbus(specs, services)
+            await roll_out_specs(self._context, self._plan, self, specs, services)
             await self._check_not_finished(services)
             await self._check_host_ports(olds)
             await self._check_writers_after_start(olds)
@@ -192,19 +188,6 @@ class Cutover(DeploymentObserver):
             for old in olds
         }
 
-    async def _start_in_swarmbus(self, specs: Mapping[str, ServiceSpec], services: Mapping[str, Service]) -> None:
-        steps = tuple(
-            ReleaseStep(
-                verb=PlanAction.UPDATE if name in specs else PlanAction.LEAVE,
-                name=name,
-                spec=specs.get(name, each.spec),
-                service_id=each.id,
-                old=each.spec,
-            )
-            for name, each in sorted(services.items())
-        )
-        await Rollout(self._context, replace(self._plan, steps=steps), self, ReleaseStatus(), self._save).run()
-
     async def _check_host_ports(self, olds: Sequence[OldService]) -> None:
         """Raise an error if a port in host mode works worse than in Docker Swarm. A release checks only other ports."""
 
@@ -231,11 +214,6 @@ class Cutover(DeploymentObserver):
             for task in await services.tasks(service.id):
                 if task.status.state is TaskState.COMPLETE and task.spec_version == service.spec_version:
                     raise await describe_exit(self._context, service, task)
-
-    async def _save(self, status: ReleaseStatus) -> None:
-        """Raise a rollout's first error, before it tries to roll back the services to their standby specs."""
-        if status.errors:
-            raise decode_error(status.errors[0])
 
     async def _check_writers(self, olds: Sequence[OldService], *, is_rollback: bool) -> None:
         docker, cluster = await self._fetch_clusters()
@@ -275,7 +253,7 @@ class Cutover(DeploymentObserver):
         await self._check_writers(olds, is_rollback=False)
         failure = None
         try:
-            await self._start_in_swarmbus(specs, services)
+            await roll_out_specs(self._context, self._plan, self, specs, services)
         except SwarmError as error:
             failure = VerificationFailed(specs, error)
         try:

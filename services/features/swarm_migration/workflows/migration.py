@@ -5,19 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.releases.messages import ReleaseProgress
-from swarmbus.features.releases.records import (
-    MIGRATION_SOURCE,
-    PlanAction,
-    ReleasePlan,
-    ReleaseStep,
-    is_same_deployment,
-)
+from swarmbus.features.releases.workflows.rollout.adoption import record_migration
 from swarmbus.features.swarm_migration.core import changes, firewalls, images, migration_plan, trust
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.docker_specs import Ids
@@ -42,11 +34,8 @@ from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
 from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services
+from swarmbus.operations.stacks import list_secrets_and_configs
 from swarmbus.spec.registry import add_registry_auth
-
-RECORD_TIMEOUT_S: Final = 30.0
-"""How long to wait for the leader to finish the migration's release."""
 
 
 class _Prepared(Struct, frozen=True, kw_only=True):
@@ -129,7 +118,9 @@ async def apply_migration(move: StackMove, plan: MovePlan) -> Outcome:
                 "run the command again to repeat that check",
             )
             return Outcome(is_ok=False)
-        await _record_release(move, verification, prepared.specs)
+        await record_migration(
+            move.context, verification, prepared.specs, stores_path=move.options.check_path is not None
+        )
         return await _report_migration(move, prepared)
 
 
@@ -192,36 +183,6 @@ async def _cut_over(move: StackMove, plan: MovePlan, cutover: Cutover, prepared:
         trust.check_not_rotated(prepared.ids, await fetch_object_ids(move.context), plan.trusted)
     if skipped is not None:
         raise skipped
-
-
-async def _record_release(move: StackMove, verification: ReleasePlan, specs: Mapping[str, ServiceSpec]) -> None:
-    """Record the verified stack as a release. Without a record, the next deployment records what it replaces."""
-    client, stack, note = move.context.client, move.options.stack, move.context.output.print_to_stderr
-    try:
-        services = await list_stack_services(move.context, stack)
-        # A release vouches for its specs, so it must not include those that another user may have written.
-        if not all(each.name in specs and is_same_deployment(specs[each.name], each.spec) for each in services):
-            return
-        steps = (ReleaseStep(verb=PlanAction.LEAVE, name=x.name, spec=specs[x.name], service_id=x.id) for x in services)
-        plan = ReleasePlan(
-            stack=stack,
-            source=MIGRATION_SOURCE,
-            steps=tuple(steps),
-            watch_s=0.0,
-            public_hosts=verification.public_hosts,
-        )
-        if move.options.check_path is not None:  # Later deployments use the same path.
-            plan = replace(plan, check_path=verification.check_path, is_path_chosen=verification.is_path_chosen)
-        release, progress = await client.releases.start(plan), ReleaseProgress()
-        async with asyncio.timeout(RECORD_TIMEOUT_S):
-            while progress.status is None or progress.status.state.is_active:
-                progress = await client.releases.follow(release, progress.cursor)
-    except (Unimplemented, TimeoutError):
-        return
-    except SwarmError as error:
-        note(f"warning: the migration was not recorded as a release: {error}")
-    else:
-        note(f"release {release.number} of {stack}: {progress.status.state}")
 
 
 async def _report_migration(move: StackMove, prepared: _Prepared) -> Outcome:

@@ -9,11 +9,10 @@ from functools import partial
 from typing import Final
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.workflows.rollout import http_check
+from swarmbus.features.releases.workflows.rollout.http_check import check_port_once
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
 from swarmbus.features.swarm_migration.workflows.reporting import VerificationFailed
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.port_responses import RESPONSE_TIMEOUT_S, RETRY_S, HttpResult, Reach
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.operations import http_requests
@@ -67,10 +66,7 @@ async def wait_for_responses(
 
 async def _send(client: Client, check: PortCheck, timeout_s: float) -> HttpResult:
     if check.task_id is not None:
-        try:
-            return await http_check.check_port(client, Probe(check.task_id, check.address, check.path, timeout_s))
-        except SwarmError as error:
-            return HttpResult(check.path, detail=str(error), is_conclusive=False)
+        return await check_port_once(client, check.task_id, check.address, check.path, timeout_s)
     result = HttpResult(check.path, detail="Docker Swarm reports no address for it", is_conclusive=False)
     for endpoint in check.endpoints:
         try:

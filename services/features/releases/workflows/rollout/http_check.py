@@ -47,6 +47,16 @@ async def check_port(client: Client, probe: Probe) -> HttpResult:
     return HttpResult("", is_accepted=True) if is_open else HttpResult("", detail="the connection was closed")
 
 
+async def check_port_once(
+    client: Client, task_id: TaskId, address: PublishedAddress, path: str, timeout_s: float
+) -> HttpResult:
+    """Check a port outside a release. If the cluster fails, the result is inconclusive."""
+    try:
+        return await check_port(client, Probe(task_id, address, path, timeout_s))
+    except SwarmError as error:
+        return HttpResult(path, detail=str(error), is_conclusive=False)
+
+
 @asynccontextmanager
 async def _connect_to_task(client: Client, probe: Probe) -> AsyncIterator[AsyncIterator[object]]:
     act = ForwardPort(port=str(probe.address.port.target_port))
