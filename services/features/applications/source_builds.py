@@ -20,11 +20,10 @@ from swarmbus.features.applications.core.build_hints import complete_commands, r
 from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
 from swarmbus.features.applications.detection.procfile import extract_shell_line, format_cd_command, read_build_command
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
-from swarmbus.features.releases.core.attachments import list_attachments
-from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.planning.build import PackagedApp, SourceBuildsPart
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
-from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
+from swarmbus.features.releases.interface.attachments import list_attachments
+from swarmbus.features.releases.interface.planning import PackagedApp, SourceBuildsPart, choose_image_tag
+from swarmbus.features.releases.interface.values import HintScope
+from swarmbus.features.releases.interface.variables import AppVariables
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec

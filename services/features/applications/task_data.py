@@ -14,8 +14,8 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import (
     search_services,
     warn_after_deployment,
 )
-from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
-from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.features.releases.interface.planning import TaskDataPart
+from swarmbus.features.releases.interface.variables import AppVariables
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
@@ -57,9 +57,7 @@ async def _search(context: Context, services: Sequence[Service]) -> _FoundDataba
     return _FoundDatabases(context, await search_services(context, services))
 
 
-async def _list_pending_paths(
-    context: Context, variables: variables_record.AppVariables, processes: Sequence[Service]
-) -> list[str]:
+async def _list_pending_paths(context: Context, variables: AppVariables, processes: Sequence[Service]) -> list[str]:
     """Return the persistent paths of the variables that running tasks don't have on a volume yet."""
     try:
         entries = parse_persistent_paths(variables.values.get(PERSISTENT_PATHS, "").split(","))

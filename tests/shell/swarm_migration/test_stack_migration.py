@@ -649,7 +649,7 @@ def test_rollback_is_rejected_when_other_mount_has_same_data(both: Clusters, mou
     assert not both.docker.tasks
 
 
-def _act_before(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, act: Callable[[], object]) -> None:
+def _act_before(monkeypatch: pytest.MonkeyPatch, owner: object, method: str, act: Callable[[], object]) -> None:
     """Run another client's action just before the first call of a method."""
     original = getattr(owner, method)
 

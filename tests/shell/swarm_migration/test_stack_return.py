@@ -19,7 +19,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import CONFIGS, SECRETS, r
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.swarm_migration.core import standby
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
-from swarmbus.features.swarm_migration.workflows import probes
+from swarmbus.features.swarm_migration.workflows import cutover, probes
 from swarmbus.features.swarm_migration.workflows.cutover import Cutover
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest
@@ -311,7 +311,7 @@ def test_node_with_data_cannot_leave_after_interrupted_resume(
 ) -> None:
     assert both.run(*APPLY), both.output
     site.status = 500
-    _act_before(monkeypatch, Cutover, "_start_in_swarmbus", interrupt)
+    _act_before(monkeypatch, cutover, "roll_out_specs", interrupt)
     assert not both.run(*ROLLBACK)
     with pytest.raises(FailedPrecondition, match=FINISH):
         leave(both)

@@ -10,8 +10,8 @@ import pytest
 
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
+from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.kit.model.workloads.generated_secrets import retain_generated_secrets
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
 STACK = """

@@ -31,15 +31,19 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.cli import stack
-from swarmbus.features.releases.cli.deploy_command import (
+from swarmbus.features.releases.interface.commands import (
+    add_deploy_wait_flags,
+    add_drop_settings_flag,
+    add_shared_plan_flags,
+    add_ttl_flag,
+    add_unset_variables_flag,
     create_deployment,
     report_deployment,
     report_outcome,
     report_settings,
     show_plan,
 )
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 
 _REPEATED_FLAGS: Final = (
@@ -83,14 +87,14 @@ def _add_arguments(parser: CommandParser) -> None:
     )
     add_hidden_flag_alias(parser, "--take-over", "--replace")
     add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of variables for the stack file")
-    stack.add_unset_variables_flag(parser)
+    add_unset_variables_flag(parser)
     add_image_arguments(parser)
-    stack.add_ttl_flag(parser)
-    stack.add_deploy_wait_flags(parser, is_app=True)
-    stack.add_drop_settings_flag(parser)
+    add_ttl_flag(parser)
+    add_deploy_wait_flags(parser, is_app=True)
+    add_drop_settings_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
     add_hidden_flag_alias(parser, "--plan", "--dry-run")
-    stack.add_shared_plan_flags(parser)
+    add_shared_plan_flags(parser)
     parser.set_defaults(for_dashboard=False)
     for other in ("--dry-run", "--print"):
         parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag=other)

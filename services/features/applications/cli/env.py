@@ -17,12 +17,10 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag, add_repeatable_flag
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.source.directory_deploy import check_app_name
-from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment
-from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
-from swarmbus.features.releases.core.attachments import list_attachments
-from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
+from swarmbus.features.releases.interface.attachments import list_attachments
+from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment, report_deployment
+from swarmbus.features.releases.interface.deploying import Changes, DeployOptions
+from swarmbus.features.releases.interface.variables import AppVariables, fetch_variables
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name

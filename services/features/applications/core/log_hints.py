@@ -16,10 +16,8 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     is_generated_secret,
     map_database_variables,
 )
-from swarmbus.features.releases.core.attachments import Attachment, list_attachments
-from swarmbus.features.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
-from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
-from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, Attachment, DatabaseKind, list_attachments
+from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import (

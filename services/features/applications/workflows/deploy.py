@@ -17,7 +17,7 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.workflows.deploy import (
+from swarmbus.features.releases.interface.stacks import (
     AS_BEFORE,
     DeployResult,
     StrPath,

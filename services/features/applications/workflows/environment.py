@@ -12,16 +12,16 @@ from typing import Final
 
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
-from swarmbus.features.releases import records
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import (
+from swarmbus.features.releases.interface.deploying import (
     Changes,
+    Deployment,
     can_release,
     list_app_processes,
     plan_variable_steps,
     release_changes,
 )
-from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.features.releases.interface.values import ReleaseStep, VariableChanges
+from swarmbus.features.releases.interface.variables import AppVariables, add_variables, apply_changes, update_variables
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
@@ -64,7 +64,7 @@ _NEEDS_BUILD: Final = "the variables take effect at the next `swarmctl deploy`, 
 
 
 async def change_variables(
-    deployment: Deployment, app: str, changes: Changes, *, expected: variables_record.AppVariables | None = None
+    deployment: Deployment, app: str, changes: Changes, *, expected: AppVariables | None = None
 ) -> bool:
     """Store the changes, and update the processes. Return False if the application has none that run.
 
@@ -79,21 +79,21 @@ async def change_variables(
     is_admin = (await context.client.whoami()).role is UserRole.ADMIN
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
 
-    stored = records.VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
+    stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
     is_retry = False
 
-    def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
+    def change(old: AppVariables) -> AppVariables:
         nonlocal is_retry
-        new = variables_record.apply_changes(old, stored)
+        new = apply_changes(old, stored)
         # A retry finds its own changes if another client has already built on them.
         if expected is not None and old != expected and not (is_retry and new == old):
             raise make_outdated_error(app)
         is_retry = True
         for process in processes:
-            variables_record.add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
+            add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
         return new
 
-    old, _ = await variables_record.update_variables(context.client, app, change, is_admin=is_admin)
+    old, _ = await update_variables(context.client, app, change, is_admin=is_admin)
     _report_changes(context, app, old, changes)
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
@@ -108,8 +108,8 @@ async def change_variables(
     if changes and changes.keys() <= _DEPLOY_VARIABLES:
         return False
 
-    async def plan_specs(variables: variables_record.AppVariables) -> list[tuple[Service, ServiceSpec]]:
-        return [(x, variables_record.add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
+    async def plan_specs(variables: AppVariables) -> list[tuple[Service, ServiceSpec]]:
+        return [(x, add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
 
     return await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)
 
@@ -127,8 +127,8 @@ def make_outdated_error(app: str) -> Conflict:
 
 
 async def predict_steps(
-    context: Context, app: str, processes: Sequence[Service], changes: Changes, new: variables_record.AppVariables
-) -> tuple[records.ReleaseStep, ...]:
+    context: Context, app: str, processes: Sequence[Service], changes: Changes, new: AppVariables
+) -> tuple[ReleaseStep, ...]:
     """Return the steps of the release that ``change_variables`` would start. ``new`` has the changed variables."""
     if _needs_build(changes, processes):
         context.output.print_to_stderr(_NEEDS_BUILD)
@@ -139,7 +139,7 @@ async def predict_steps(
 
     if changes.keys() <= _DEPLOY_VARIABLES or not await can_release(context, app, new, has_only_jobs):
         return ()
-    return plan_variable_steps(context, [(each, variables_record.add_variables(each.spec, new)) for each in processes])
+    return plan_variable_steps(context, [(each, add_variables(each.spec, new)) for each in processes])
 
 
 def list_deferred_names(changes: Changes, processes: Sequence[Service]) -> list[str]:
@@ -172,9 +172,9 @@ def check_variables(changes: Changes) -> None:
             parse_persistent_paths(value.split(","))
 
 
-def find_outdated_processes(processes: Sequence[Service], variables: variables_record.AppVariables) -> list[Service]:
+def find_outdated_processes(processes: Sequence[Service], variables: AppVariables) -> list[Service]:
     """Return the processes whose specs don't have these variables."""
-    return [each for each in processes if variables_record.add_variables(each.spec, variables) != each.spec]
+    return [each for each in processes if add_variables(each.spec, variables) != each.spec]
 
 
 async def _check_name_is_app(context: Context, app: str) -> None:
@@ -195,7 +195,7 @@ async def _check_name_is_app(context: Context, app: str) -> None:
         )
 
 
-def _report_changes(context: Context, app: str, old: variables_record.AppVariables, changes: Changes) -> None:
+def _report_changes(context: Context, app: str, old: AppVariables, changes: Changes) -> None:
     for name, value in changes.items():
         if value is None and name not in old.values:
             context.output.print_to_stderr(f"warning: {name} was not set with `swarmctl env set {app}`")

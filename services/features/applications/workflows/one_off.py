@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.applications.core.one_off_spec import IDLE_COMMAND, build_one_off_command, build_one_off_spec
 from swarmbus.features.applications.detection.procfile import WEB
-from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
+from swarmbus.features.releases.interface.variables import add_variables, fetch_variables
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId

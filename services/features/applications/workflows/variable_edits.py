@@ -18,16 +18,10 @@ from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.data.saved_databases import DISABLE_COPY, select_replaced
 from swarmbus.features.applications.workflows.data.unsaved_databases import print_warning, search_services
-from swarmbus.features.releases.core.attachments import list_attachments
-from swarmbus.features.releases.records import PlanAction, ReleaseStep, VariableChanges
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import Changes
-from swarmbus.features.releases.workflows.stack.variables_record import (
-    AppVariables,
-    add_variables,
-    apply_changes,
-    fetch_variables,
-)
+from swarmbus.features.releases.interface.attachments import list_attachments
+from swarmbus.features.releases.interface.deploying import Changes, Deployment
+from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep, VariableChanges
+from swarmbus.features.releases.interface.variables import AppVariables, add_variables, apply_changes, fetch_variables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole

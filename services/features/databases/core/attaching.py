@@ -23,8 +23,13 @@ from swarmbus.features.databases.core.replacements import recognize_engine
 from swarmbus.features.databases.core.specs import build_attachment
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.core import attachments
-from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
+from swarmbus.features.releases.interface.attachments import (
+    Attachment,
+    AttachmentRequest,
+    add_attachment,
+    list_attachments,
+    without_attachments,
+)
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
@@ -157,7 +162,7 @@ def list_attached_databases(spec: ServiceSpec | None) -> list[Attachment]:
     if spec is None:
         return []
     mounted = {each.secret_name for each in spec.task.container.secrets}
-    return [x for x in attachments.list_attachments(spec) if x.noun == NOUN and get_app_secret_name(x.name) in mounted]
+    return [x for x in list_attachments(spec) if x.noun == NOUN and get_app_secret_name(x.name) in mounted]
 
 
 def set_attachments(
@@ -173,7 +178,7 @@ def set_attachments(
             raise error
         by_prefix[each.prefix] = replace(other, templates=dict(sorted((other.templates | each.templates).items())))
         check_templates(by_prefix[each.prefix].templates)
-    spec = attachments.without_attachments(spec)
+    spec = without_attachments(spec)
     is_on_network = bool(by_prefix) and _needs_network(spec)
     for prefix, each in sorted(by_prefix.items()):
         link = Attachment(
@@ -189,7 +194,7 @@ def set_attachments(
         secret_id = SecretId(catalog.secret_ids.get(built.secret, built.secret))
         secret = SecretReference(secret_id=secret_id, secret_name=built.secret, target=FileTarget(name=built.secret))
         network = catalog.network_ids.get(built.network, built.network)
-        spec = attachments.add_attachment(spec, link, built.variables, secret, network)
+        spec = add_attachment(spec, link, built.variables, secret, network)
     return spec
 
 
@@ -281,4 +286,4 @@ def _copy_attachment(spec: ServiceSpec, link: Attachment, current: ServiceSpec |
     values = dict(entry.partition("=")[::2] for entry in reversed(current.task.container.env))
     variables = {name: values[name] for name in old.variables if name in values}
     network = old.network if any(each.target == old.network for each in current.task.networks) else ""
-    return attachments.add_attachment(spec, replace(link, templates=old.templates), variables, secret, network)
+    return add_attachment(spec, replace(link, templates=old.templates), variables, secret, network)

@@ -19,9 +19,14 @@ from swarmbus.features.databases.workflows import lifecycle, management
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
-from swarmbus.features.releases.core.attachments import AttachmentRequest
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup, KnownDatabase
-from swarmbus.features.releases.workflows.planning.providers import DatabaseSetupPlan, StackState
+from swarmbus.features.releases.interface.attachments import (
+    AttachmentRequest,
+    DatabaseKind,
+    DatabaseNeed,
+    DatabaseSetup,
+    KnownDatabase,
+)
+from swarmbus.features.releases.interface.planning import DatabaseSetupPlan, StackState
 from swarmbus.kit.errors import Conflict, InvalidArgument
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process

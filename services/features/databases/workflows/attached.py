@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from swarmbus.features.databases.core.declarations import NOUN
 from swarmbus.features.databases.core.definitions import list_attached_services
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.core.attachments import AttachmentRequest, list_stored_requests
+from swarmbus.features.releases.interface.attachments import AttachmentRequest, list_stored_requests
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL

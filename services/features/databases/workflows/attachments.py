@@ -15,14 +15,17 @@ from swarmbus.features.databases.core.declarations import NOUN, choose_prefix, p
 from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest, parse_requests
-from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import release_changes
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack import variables_record
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
+from swarmbus.features.releases.interface.attachments import Attachment, AttachmentRequest, parse_requests
+from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, release_changes
+from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.features.releases.interface.values import VariableChanges
+from swarmbus.features.releases.interface.variables import (
+    AppVariables,
+    add_variables,
+    apply_changes,
+    fetch_variables,
+    update_variables,
+)
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
@@ -196,14 +199,14 @@ async def _change_requests(
 ) -> bool:
     """Store the changes to a stack's requests if the cluster would accept their result, and then release them."""
     note, is_admin = context.output.print_to_stderr, await context.get_role() is UserRole.ADMIN
-    before = await variables_record.fetch_variables(context.client, stack)
+    before = await fetch_variables(context.client, stack)
     changes = find_changes(before)
     stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
 
     async def plan_specs(variables: AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return await _plan_specs(context, stack, variables, changes)
 
-    after = variables_record.apply_changes(before, stored)
+    after = apply_changes(before, stored)
     planned = await plan_specs(after)
     added = parse_requests({key: value for key, value in changes.items() if value is not None})
     for request in added:
@@ -216,9 +219,9 @@ async def _change_requests(
     def change(old: AppVariables) -> AppVariables:
         if old.requests != before.requests:
             raise FailedPrecondition(f"another command has changed the attachments of {stack}: try again")
-        return variables_record.apply_changes(old, stored)
+        return apply_changes(old, stored)
 
-    old, _ = await variables_record.update_variables(context.client, stack, change, is_admin=is_admin)
+    old, _ = await update_variables(context.client, stack, change, is_admin=is_admin)
     for service, spec in planned:
         for line in attaching.describe_effects(spec, service.spec, after.environment):
             note(line)
@@ -277,7 +280,7 @@ async def _plan_specs(
         links = list_attached_databases(service.spec)
         if inputs.list_requests(service.name, current.values()) or links != declared[service.name]:
             # This release supersedes one of `env set`, so it must apply that command's variables too.
-            complete = variables_record.add_variables(spec, variables, admin_only) if is_app_process(spec) else spec
+            complete = add_variables(spec, variables, admin_only) if is_app_process(spec) else spec
             planned.append((service, complete))
     return planned
 

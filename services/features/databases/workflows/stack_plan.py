@@ -38,10 +38,10 @@ from swarmbus.features.databases.workflows.runtimes import (
     get_lock,
     resolve_database_image,
 )
-from swarmbus.features.releases.core.attachments import Attachment, AttachmentRequest
-from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.planning.providers import ProviderPlan, StackState
-from swarmbus.features.releases.workflows.stack import variables_record
+from swarmbus.features.releases.interface.attachments import Attachment, AttachmentRequest
+from swarmbus.features.releases.interface.planning import ProviderPlan, StackState
+from swarmbus.features.releases.interface.values import VariableChanges
+from swarmbus.features.releases.interface.variables import apply_changes, update_variables
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service
@@ -507,5 +507,5 @@ async def _apply_steps(
             await remote_backup.apply_backups(context, step.new)
     if requests.values:
         changes = requests if is_admin else replace(requests, unapproved=tuple(requests.values))
-        change = partial(variables_record.apply_changes, changes=changes)
-        await variables_record.update_variables(context.client, stack, change, is_admin=is_admin)
+        change = partial(apply_changes, changes=changes)
+        await update_variables(context.client, stack, change, is_admin=is_admin)

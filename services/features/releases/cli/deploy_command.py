@@ -18,6 +18,7 @@ from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import is_isolated_from_host
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
+from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
@@ -38,7 +39,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_check_path, parse_failure_action
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_failure_action
 from swarmbus.kit.errors import (
     SwarmError,
 )

@@ -23,6 +23,7 @@ NO_CHECK: Final = "none"
 _PATH_CHARACTERS_MAX: Final = 1024
 _DURATION_S_MAX: Final = 86400.0
 ValueT = TypeVar("ValueT")
+DEFAULT_PATH: Final = "default"
 
 
 class VerifySettings(Value, frozen=True, kw_only=True):
@@ -102,3 +103,12 @@ def _parse_limited_duration_s(text: str, where: str, minimum_s: float) -> float:
     if not minimum_s <= seconds <= _DURATION_S_MAX:
         reject_value(where, f"must be from {format_duration(minimum_s)} to {format_duration(_DURATION_S_MAX)}", text)
     return round(seconds, 3)
+
+
+def parse_check_path(text: str | None, option: str) -> str:
+    """Return the value for ``DeployOptions.check_path``. Raises InvalidArgument."""
+    if text is None or text == "none":
+        return ""
+    if text != DEFAULT_PATH and not text.startswith("/"):
+        raise InvalidArgument.at(option, "must start with /", text or "nothing", "use none to skip the request")
+    return text

@@ -12,6 +12,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
@@ -23,7 +24,6 @@ from swarmbus.features.releases.workflows.rollout.observer import DeploymentObse
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
-    parse_check_path,
     parse_failure_action,
     read_stack_file,
 )

@@ -14,7 +14,7 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
-from swarmbus.features.releases.workflows.stack.options import parse_check_path
+from swarmbus.features.releases.interface.values import parse_check_path
 from swarmbus.features.swarm_migration.cli.output import ImportPrinter
 from swarmbus.features.swarm_migration.core.firewalls import ALLOW_FLAG
 from swarmbus.features.swarm_migration.core.migration_plan import DISCARD_FLAG

@@ -8,9 +8,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout import limits
-from swarmbus.features.releases.core.rollout.limits import list_checked_ports
-from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState, DockerTaskState, ManagerHost
 from swarmbus.features.swarm_migration.core.standby import OldService
@@ -142,7 +140,7 @@ def _list_checks(spec: ServiceSpec, verified: ServiceSpec, old: OldService, plan
         yield PortCheck(
             address=address,
             path=path,
-            deadline_s=limits.get_deadline(verified, plan),
+            deadline_s=get_deadline(verified, plan),
             is_host_port=number in host_ports,
             before=old.record.responses.get(number),
             was_refused=old.record.responses.get(number) == Reach.REFUSED,

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.core.fixable import Fixable
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseSetup, KnownDatabase
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseSetup, KnownDatabase
 
 FIXABLE_DATABASES: Final = {DatabaseKind.POSTGRES: Fixable.POSTGRES, DatabaseKind.REDIS: Fixable.REDIS}
 

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed
-from swarmbus.features.releases.core.database_needs import DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseNeed
 
 APP_NAME: Final = "<application>"
 """Stands for the application's name in a warning, because the readers don't know it."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.applications.detection.needs.source_text import is_inside, read_source_text
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 
 _FILES_MAX: Final = 16
 _IMAGE: Final = re.compile(r"""(?m)^[ \t]+image:[ \t]*["']?([\w./-]{1,200})(?::(?:pg)?(\d{1,2})\b)?""")

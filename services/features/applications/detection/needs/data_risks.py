@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 
 DESTRUCTIVE_TERMS: Final = (
     r"reset|force|fresh|refresh|drop\w*|down|downgrade|zero|undo|redo|revert|rollback|seed\w*|loaddata|truncate|wipe"

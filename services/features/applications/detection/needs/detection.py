@@ -17,7 +17,7 @@ from swarmbus.features.applications.detection.needs.node import detect_node_need
 from swarmbus.features.applications.detection.needs.python import detect_python_needs
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.needs.variable_reads import has_address
-from swarmbus.features.releases.core.database_needs import DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseNeed
 
 
 def detect_needs(

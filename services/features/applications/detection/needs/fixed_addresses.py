@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.applications.detection.needs.source_text import read_server_files
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 
 _SUFFIXES: Final = (".js", ".mjs", ".cjs", ".ts", ".go", ".py")
 _LOCAL_HOST: Final = r"""://(?:[^\s"'`@/]{0,200}@)?(?:localhost|127\.0\.0\.1)(?![\w.-])"""

@@ -28,7 +28,7 @@ from swarmbus.features.applications.detection.needs.variable_reads import (
 )
 from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.features.releases.interface.attachments import DatabaseKind
 
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: r"github\.com/(?:jackc/pgx|lib/pq|go-pg/pg|uptrace/bun/driver/pgdriver)|gorm\.io/driver/postgres",

@@ -7,7 +7,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 
 
 class VariableRole(StrEnum):

@@ -35,7 +35,7 @@ from swarmbus.features.applications.detection.needs.variable_reads import (
 from swarmbus.features.applications.detection.node import PACKAGE_JSON, NodePackage, mentions_node, read_node_package
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.static_site import is_static_site
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.features.releases.interface.attachments import DatabaseKind
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL
 

@@ -36,7 +36,7 @@ from swarmbus.features.applications.detection.needs.python_tables import (
 from swarmbus.features.applications.detection.needs.python_values import NONE
 from swarmbus.features.applications.detection.needs.python_variables import find_production_variables, list_variables
 from swarmbus.features.applications.detection.python import WHITENOISE_VARIABLE, lacks_static_file_server
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.features.releases.interface.attachments import DatabaseKind
 
 _MIGRATES: Final = re.compile(r"(?:manage\.py|django-admin|-m django) +migrate\b|\b(?:db|alembic|aerich)\b.* upgrade\b")
 _SETS_ALEMBIC_URL: Final = re.compile(

@@ -12,7 +12,7 @@ from swarmbus.features.applications.detection.needs.python_evaluator import Eval
 from swarmbus.features.applications.detection.needs.python_program import OPTIONAL_SOURCE, SETTINGS_VARIABLE, Program
 from swarmbus.features.applications.detection.needs.python_values import NONE, ROOT, Value, collect_reads, walk_values
 from swarmbus.features.applications.detection.needs.variable_names import find_database_field, map_database_variables
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
 
 _DRIVERS: Final = {

@@ -13,7 +13,7 @@ from swarmbus.features.applications.detection.needs.python_program import Progra
 from swarmbus.features.applications.detection.needs.python_values import NONE, Value, collect_reads, walk_values
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.python import HOSTS_VARIABLE, KEY_VARIABLE, OVERRIDE_VARIABLE
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 
 _TRIAL_HOST: Final = "trial.example.net"
 _DEVELOPMENT_HOST: Final = re.compile(r"[\w-]*|127\.0\.0\.1|0\.0\.0\.0|::1|host\.docker\.internal")

@@ -14,7 +14,7 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     is_variable_name,
     map_database_variables,
 )
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 
 READS_MAX: Final = 1000
 _LIBPQ_VARIABLES: Final = {

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables, with_used_variables
+from swarmbus.features.releases.interface.variables import fetch_variables, with_used_variables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE

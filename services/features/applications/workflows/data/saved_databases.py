@@ -38,9 +38,9 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import (
     list_running_tasks,
     print_warning,
 )
-from swarmbus.features.releases.records import PlanAction, ReleaseStep
-from swarmbus.features.releases.workflows.planning.plan import ServiceStep
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
+from swarmbus.features.releases.interface.planning import ServiceStep
+from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep
+from swarmbus.features.releases.interface.variables import fetch_variables
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.workloads.persistent_paths import find_app_directory, format_entry

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.core.fixable import Fixable
-from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, SEARCH_DATABASES_COMMAND
 from swarmbus.kit.model.objects import Service, Task

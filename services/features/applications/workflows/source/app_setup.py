@@ -42,20 +42,21 @@ from swarmbus.features.applications.workflows.source.package_hints import (
     list_python_sources,
 )
 from swarmbus.features.applications.workflows.source.setup_state import collect_environment, fetch_app_state
-from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, find_site
-from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
-from swarmbus.features.releases.workflows.planning.admission import admit_plan
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.planning.providers import StackState, fetch_stack_state, load_setup_provider
-from swarmbus.features.releases.workflows.previews.ttl import record_expiry, with_expiry
-from swarmbus.features.releases.workflows.stack import variables_record
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.interface.deploying import DeployOptions, SourceDeploySettings
+from swarmbus.features.releases.interface.planning import (
+    DeploymentPlan,
+    StackState,
+    fetch_stack_state,
+    load_setup_provider,
+)
+from swarmbus.features.releases.interface.stacks import admit_plan, record_expiry, with_expiry
+from swarmbus.features.releases.interface.values import PUBLISHED_PORT, VariableChanges, find_site
+from swarmbus.features.releases.interface.variables import AppVariables, add_variables, apply_changes, update_variables
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
-from swarmbus.kit.model.workloads.generated_secrets import SECRET_BYTES
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
@@ -209,7 +210,7 @@ async def _plan(
     """Return the missing items, the stack's state, and the port that they reserve, if any."""
     file, processes = app.file, [each for each in app.file.services if is_app_process(each)]
     if not processes:
-        return SetupPlan(), StackState(file.name, {}, variables_record.AppVariables()), 0
+        return SetupPlan(), StackState(file.name, {}, AppVariables()), 0
     commands = dict(app.programs)
     for spec in () if commands else processes:
         argv = (*spec.task.container.command, *spec.task.container.args)
@@ -330,7 +331,7 @@ async def _check_permissions(context: Context, file: StackFile, stack: StackStat
             if privilege := admin_only.describe(spec):
                 raise PermissionDenied(f"only an admin can set up {file.name}: {spec.annotations.name} {privilege}")
     for spec in planned:
-        variables_record.add_variables(spec, stack.variables, admin_only)
+        add_variables(spec, stack.variables, admin_only)
 
 
 async def _store(
@@ -343,27 +344,27 @@ async def _store(
     unapproved = (*_list_derived(stack.variables, values), *untrusted) if is_admin else tuple(values)
     changes = VariableChanges(values=dict(values), unapproved=unapproved)
 
-    def change(old: variables_record.AppVariables) -> variables_record.AppVariables:
+    def change(old: AppVariables) -> AppVariables:
         for name, value in values.items():
             if old.values.get(name) not in {stack.variables.values.get(name), value}:
                 raise Conflict(f"another command has changed the variables of {stack.name}: deploy again")
-        return variables_record.apply_changes(old, changes)
+        return apply_changes(old, changes)
 
-    await variables_record.update_variables(context.client, stack.name, change, is_admin=is_admin)
-    stored = variables_record.AppVariables(values={name: value for name, value in values.items() if value is not None})
+    await update_variables(context.client, stack.name, change, is_admin=is_admin)
+    stored = AppVariables(values={name: value for name, value in values.items() if value is not None})
     for request in stored.requests:
         context.output.print_to_stderr(f"attaching {request.name} to {stack.name}")
     if stored.environment:
         context.output.print_to_stderr(f"setting {', '.join(stored.environment)}")
 
 
-def _list_derived(stored: variables_record.AppVariables, values: Mapping[str, str | None]) -> tuple[str, ...]:
+def _list_derived(stored: AppVariables, values: Mapping[str, str | None]) -> tuple[str, ...]:
     """Return the entries that extend an unapproved value, or contain an unapproved port. A setup approves neither."""
     port = stored.values.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
     return tuple(x for x, value in values.items() if x in stored.unapproved or (port and f":{port}" in (value or "")))
 
 
-def _without_approval(item: SetupItem, stored: variables_record.AppVariables) -> SetupItem:
+def _without_approval(item: SetupItem, stored: AppVariables) -> SetupItem:
     """Return the item without its own command, if that would approve a value that a setup leaves unapproved."""
     return item._replace(remedy="") if item.is_automatic and _list_derived(stored, item.values) else item
 

@@ -27,24 +27,27 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
 )
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
-from swarmbus.features.releases.core.attachments import list_attachments
-from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.planning.providers import list_attached_variables
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables, with_used_variables
-from swarmbus.features.releases.workflows.stack.versions import (
-    PROGRAM,
-)
+from swarmbus.features.releases.interface.attachments import list_attachments
+from swarmbus.features.releases.interface.planning import list_attached_variables
+from swarmbus.features.releases.interface.values import HintScope
+from swarmbus.features.releases.interface.variables import fetch_variables, with_used_variables
 from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,
 )
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.generated_secrets import select_trusted_specs
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES, RELEASE, RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import (
+    PROGRAM,
+    PYTHON_PACKAGE_CHANGES,
+    RELEASE,
+    RELEASE_COMMAND,
+    is_app_process,
+)
 from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.model.workloads.generated_secrets import select_trusted_specs
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import Context

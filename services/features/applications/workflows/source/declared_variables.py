@@ -18,18 +18,18 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
 from swarmbus.features.applications.detection.manifests.model import AppManifest
-from swarmbus.features.releases.core.attachments import without_attachments
+from swarmbus.features.releases.interface.attachments import without_attachments
+from swarmbus.kit.model.security.generated_secrets import (
+    SECRET_BYTES,
+    collect_variables,
+    find_generated_secret,
+    with_values,
+)
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import (
     escape_template,
     is_app_process,
     without_app_variables,
-)
-from swarmbus.kit.model.workloads.generated_secrets import (
-    SECRET_BYTES,
-    collect_variables,
-    find_generated_secret,
-    with_values,
 )
 from swarmbus.spec.stack.file import StackFile
 

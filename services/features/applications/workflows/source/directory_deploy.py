@@ -34,17 +34,21 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
     require_stack_name,
 )
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
-from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
-from swarmbus.features.releases.workflows.planning.build import Programs
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollback.rollback_target import guess_stack_name, report_rejection
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
-from swarmbus.features.releases.workflows.stack.versions import (
-    PROGRAM,
+from swarmbus.features.releases.interface.deploying import (
+    Deployment,
+    DeployOptions,
+    SourceDeploySettings,
+    load_stack,
+    read_stack_file,
 )
+from swarmbus.features.releases.interface.planning import DeploymentPlan, Programs
+from swarmbus.features.releases.interface.stacks import (
+    format_plan_changes,
+    guess_stack_name,
+    report_rejection,
+    roll_back_stack,
+)
+from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -53,7 +57,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import check_stack_name, list_stack_services
 from swarmbus.spec.stack.file import StackFile

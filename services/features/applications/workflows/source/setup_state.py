@@ -11,22 +11,22 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
-from swarmbus.features.releases.core.chosen_port import find_site, with_chosen_port
-from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
-from swarmbus.features.releases.workflows.rollback.rollback_target import has_only_failed
+from swarmbus.features.releases.interface.planning import StackState, load_setup_provider
+from swarmbus.features.releases.interface.stacks import has_only_failed
+from swarmbus.features.releases.interface.values import find_site, with_chosen_port
 from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
+from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.generated_secrets import retain_generated_secrets
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.reachability import find_public_hosts

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.port_changes import find_dropped_controls
 from swarmbus.features.releases.core.rollout.failures import decode_error
+from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
 from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
 from swarmbus.features.releases.records import (
     HintScope,
@@ -56,7 +57,7 @@ from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
-from swarmbus.features.releases.workflows.stack.options import DEFAULT_PATH, DeployOptions
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service

@@ -23,11 +23,11 @@ from swarmbus.features.releases.workflows.stack.variables_record import (
 )
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.generated_secrets import collect_generated_secrets
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
-from swarmbus.kit.model.workloads.generated_secrets import collect_generated_secrets
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context

@@ -60,11 +60,11 @@ from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
 from swarmbus.kit.model.retained_objects import describe_retained_objects
 from swarmbus.kit.model.security.admin_only import AdminOnly
+from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
-from swarmbus.kit.model.workloads.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes

@@ -29,7 +29,6 @@ from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_env_file
 from swarmbus.spec.text_files import make_unreadable_file_problem
 
-DEFAULT_PATH: Final = "default"
 FILE_BYTES_MAX: Final = 4 << 20
 
 
@@ -71,15 +70,6 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     """Whether to omit the plan's notices, such as warnings about volume data."""
     follows: int | None = None
     """If set, the deployment is rejected unless this is the number of the stack's latest release."""
-
-
-def parse_check_path(text: str | None, option: str) -> str:
-    """Return the value for ``DeployOptions.check_path``. Raises InvalidArgument."""
-    if text is None or text == "none":
-        return ""
-    if text != DEFAULT_PATH and not text.startswith("/"):
-        raise InvalidArgument.at(option, "must start with /", text or "nothing", "use none to skip the request")
-    return text
 
 
 def parse_failure_action(text: str | None, option: str) -> bool | None:

@@ -1,0 +1,33 @@
+"""The parts and providers through which a feature adds images, services, and data to a deployment's plan."""
+
+from __future__ import annotations
+
+from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
+from swarmbus.features.releases.workflows.planning.build import PackagedApp, Programs, SourceBuildsPart
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
+from swarmbus.features.releases.workflows.planning.providers import (
+    DatabaseSetupPlan,
+    ProviderPlan,
+    StackState,
+    fetch_stack_state,
+    list_attached_variables,
+    load_setup_provider,
+)
+from swarmbus.features.releases.workflows.stack.versions import choose_image_tag, split_origin_label
+
+__all__ = [
+    "DatabaseSetupPlan",
+    "DeploymentPlan",
+    "PackagedApp",
+    "Programs",
+    "ProviderPlan",
+    "ServiceStep",
+    "SourceBuildsPart",
+    "StackState",
+    "TaskDataPart",
+    "choose_image_tag",
+    "fetch_stack_state",
+    "list_attached_variables",
+    "load_setup_provider",
+    "split_origin_label",
+]
