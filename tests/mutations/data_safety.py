@@ -77,7 +77,7 @@ DATA_SAFETY = (
         "shell/swarm_migration/test_stack_migration.py::test_move_is_rejected_when_pinned_volume_is_missing",
     ),
     _bug(
-        "releases/workflows/stack/previews.py",
+        "releases/workflows/previews/previews.py",
         "an expiring preview deletes a volume that existed before it",
         " if not _find_matching_volume_keys(file.name, each, keys))",
         ")",

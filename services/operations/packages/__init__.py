@@ -1,1 +1,1 @@
-"""Resolves, locks, and downloads packages from conda-forge."""
+"""Resolves, locks, and downloads packages from conda-forge and interpreters from uv, and caches them."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.features import FEATURES
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from tests.support.hosts.ports import free_port
@@ -20,6 +21,7 @@ pytestmark = pytest.mark.process
 SWARMCTL = (sys.executable, "-P", "-m", "swarmbus.cli.swarmctl")
 COMMANDS = {
     "releases": ("commands", "stack"),
+    "applications": ("commands", "deploy"),
     "alerts": ("commands", "alert"),
     "volume_moves": ("volume", "mv"),
     "volume_backups": ("volume", "backups"),
@@ -76,8 +78,14 @@ def test_node_deploys_service_without_features(kept: tuple[str, ...], tmp_path: 
             run_release(source, *swarmctl, "service", "create", *flags, "--", *server)
         else:
             stack = tmp_path / "stack.yaml"
-            stack.write_text(f"services: {{web: {{x-driver: process, command: {list(server)}, ports: ['{port}:80']}}}}")
-            run_release(source, *swarmctl, "stack", "deploy", "-c", str(stack), "shop")
+            web = f"{{x-driver: process, command: {list(server)}, ports: ['{port}:80']}}"
+            stack.write_text(f"services: {{web: {web}, cache: {{x-driver: fake, image: 'cache:1'}}}}")
+            deploy = (*swarmctl, "stack", "deploy", "--resolve-image=never", "-c", str(stack), "shop")
+            run_release(source, *deploy)
+            assert "cache:1" in run_release(source, *swarmctl, "stack", "services", "shop")
+            stack.write_text("services: {web: {x-driver: process, build: .}}")
+            error = run_release(source, *deploy, code=CommandExitCode.USAGE)
+            assert "services.web.build: is a source directory, but this installation lacks the applications" in error
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"http://127.0.0.1:{port}") as response:
             assert b"Directory listing" in response.read()

@@ -52,6 +52,7 @@ SERVER_PACKAGES = (
     "overlay",
     "raft",
     "spec",
+    "features/applications/detection",
     "supervisor",
     "web",
 )

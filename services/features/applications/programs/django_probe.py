@@ -1,4 +1,4 @@
-"""Runs in a task, and prints the effective settings of its Django server as JSON (``core/rollout/app_settings.py``).
+"""Runs in a task, and prints the effective settings of its Django server as JSON (``core/app_settings.py``).
 
 The program starts the server's WSGI module, ASGI module, or manage.py with the server's interpreter, directory, and
 variables, and stops it before Django loads the applications. To find a fix, it repeats that with other variables.

@@ -1,1 +1,1 @@
-"""Runs releases. The leader imports this package, so it must not import the parsers and builders of ``stack``."""
+"""Runs releases. The leader imports this package, so it must not import the parser or the planner."""
