@@ -1,10 +1,10 @@
 """Languages and web frameworks belong to the applications feature: releases names none, and the leader builds none."""
 
 from __future__ import annotations
-import subprocess
-import sys
 
 import re
+import subprocess
+import sys
 
 import pytest
 

@@ -25,7 +25,7 @@ from swarmbus.spec.stack.file import StackFile
 
 
 class _FoundDatabases(NamedTuple):
-    """Implements ``TaskData``."""
+    """Implements ``UnsavedFiles``."""
 
     context: Context
     databases: Sequence[UnsavedDatabase]

@@ -14,7 +14,7 @@ from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 
 
-class TaskData(Protocol):
+class UnsavedFiles(Protocol):
     """The data that one search found. Its methods raise FailedPrecondition instead of losing it, unless ``may_drop``."""
 
     @property
@@ -48,14 +48,14 @@ class TaskDataPart(FeaturePart, frozen=True, kw_only=True):
 
     check_deployment: DeploymentCheck
     """Rejects a deployment before its build, if ``carry_over`` would omit data."""
-    search: Callable[[Context, Sequence[Service]], Awaitable[TaskData]]
+    search: Callable[[Context, Sequence[Service]], Awaitable[UnsavedFiles]]
     list_pending_paths: Callable[[Context, AppVariables, Sequence[Service]], Awaitable[list[str]]]
     """Returns the paths that only a deployment can put on a volume, so that no other release may restart the tasks."""
     warn_after_release: Callable[[Context, str, HintScope], Awaitable[None]]
     """Reports the data that a stack's new tasks write outside their volumes."""
 
 
-async def search_task_data(context: Context, services: Sequence[Service]) -> list[TaskData]:
+async def search_task_data(context: Context, services: Sequence[Service]) -> list[UnsavedFiles]:
     return [await part.search(context, services) for part in load_parts(TaskDataPart)]
 
 
@@ -67,7 +67,7 @@ async def save_replaced_data(
     *,
     may_drop: bool,
     is_dry_run: bool = False,
-) -> list[TaskData]:
+) -> list[UnsavedFiles]:
     """Save the data that a deployment deletes, and return all data of the services."""
     replaced = {each.name for each in plan.steps if each.verb is not PlanAction.LEAVE}
     if any(each.verb == "rotate" for each in plan.payloads):  # This also replaces the tasks of unchanged services.
