@@ -19,16 +19,16 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.process
 
 OVERRIDES = {
-    "pacing.py": "LARGE_CLUSTER_NODES, TABLE_UPDATES_PER_S, ACKS_PER_S = 1, 4, 0.2",
-    "backend_subsets.py": "BACKENDS_PER_ROUTE, BusyGateways.record_load = 0, lambda *_: None",
+    "base/pacing.py": "LARGE_CLUSTER_NODES, TABLE_UPDATES_PER_S, ACKS_PER_S = 1, 4, 0.2",
+    "routing/backend_subsets.py": "BACKENDS_PER_ROUTE, BusyGateways.record_load = 0, lambda *_: None",
 }
 
 
 def test_scaling_and_updating_lose_no_request_on_gateway_with_subsets(tmp_path: Path) -> None:
     shutil.copytree(ROOT / PACKAGE, tmp_path / PACKAGE)
     for name, line in OVERRIDES.items():
-        with (tmp_path / PACKAGE / "dispatcher/core/sessions" / name).open("a") as file:
-            file.write(f"{line}\n")
+        module = tmp_path / PACKAGE / "dispatcher/core" / name
+        module.write_text(f"{module.read_text()}{line}\n")
     with Swarm(tmp_path) as swarm:
         manager = swarm.node("n1", "--availability", "drain")
         manager.source = tmp_path
