@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from swarmbus import BlockingClient
 from swarmbus.client.credential import read_credential, save_credential
+from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.clients.http_load import HttpLoad
@@ -40,6 +41,7 @@ pytestmark = [
 ]
 
 RELEASE_WITHOUT_REGISTRY_LOGINS = "ff810a46"
+RELEASE_WITHOUT_DESCRIPTION_UPDATES = "34a673b1"
 RELEASE_WITHOUT_LEADER_PERMISSIONS = "0da27877"
 WEB_TASK = ROOT / "tests/support/programs/web_task.py"
 LONG_RUNNING = ("web", "db", "images", "app_main")
@@ -274,3 +276,27 @@ def test_release_without_registry_logins_keeps_operators_from_mounting_them(tmp_
             "true",
         )
         assert "ask an admin" in run_release(ROOT, *SWARMCTL, "-s", str(file), *command, code=7)
+
+
+def test_new_host_volume_restarts_session_only_after_leader_is_downgraded(tmp_path: Path) -> None:
+    (source := tmp_path / "release").mkdir()
+    with Swarm(tmp_path) as swarm:
+        manager, worker = swarm.start("n1"), swarm.join("n2")
+
+        def add_host_volume(name: str) -> None:
+            (volumes := worker.state_dir / "worker" / "volumes").mkdir(exist_ok=True)
+            (tmp_path / name).mkdir()
+            create = ("service", "create", "--driver", "fake", "--constraint", "node.hostname==n2")
+            manager.swarmctl(*create, "--name", f"before-{name}", "--", "true")  # Waits for the worker's session.
+            (volumes / name).symlink_to(tmp_path / name)
+            manager.swarmctl(*create, "-d", "--name", name, "--mount", f"source={name},target=/d", "--", "true")
+            with manager.client() as client:
+                wait_until(lambda: name in {x.name for x in list_host_volumes(client.nodes.list())}, "it is reported")
+
+        add_host_volume("first")
+        assert not any("node description changed" in line for line in worker.lines)
+        manager.stop()
+        manager.source = export_release(source, RELEASE_WITHOUT_DESCRIPTION_UPDATES)
+        manager.start()
+        add_host_volume("second")
+        wait_until(lambda: any("node description changed" in line for line in worker.lines), "the restart is logged")
