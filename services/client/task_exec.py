@@ -172,7 +172,7 @@ class Exec:
 
 async def _read_chunks(source: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> AsyncGenerator[bytes, None]:
     if isinstance(source, bytes | bytearray | memoryview):
-        yield source
+        yield bytes(source)
     elif isinstance(source, AsyncIterable):
         async for chunk in source:
             yield chunk
