@@ -28,8 +28,8 @@ from swarmbus.features.releases.records import (
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
-    UnsavedFiles,
     TaskDataPart,
+    UnsavedFiles,
     save_replaced_data,
     warn_about_task_data,
 )
@@ -228,7 +228,9 @@ class Deployment:
         for part in load_parts(TaskDataPart):
             await part.check_deployment(self.context, file, may_drop=self.options.drops_settings)
 
-    async def _protect_data(self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]) -> list[UnsavedFiles]:
+    async def _protect_data(
+        self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]
+    ) -> list[UnsavedFiles]:
         """Check the volumes again, and save the data that the plan deletes. Return all data of the tasks.
 
         This follows the build, during which a task can be replaced or create its database.
