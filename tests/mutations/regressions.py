@@ -166,7 +166,7 @@ REGRESSIONS = (
         "unit/dispatcher/test_canary_analysis.py::test_canary_analysis_is_in_doubt_after_single_burst_of_stable_errors",
     ),
     _regression(
-        "services/features/releases/workflows/rollout/steps.py",
+        "services/features/releases/core/steps.py",
         "a config's rotation keeps the failed version of a release that is rolled back",
         "is_same_deployment(resolve_secret_and_config_ids(step.spec, ids), spec)",
         "is_same_deployment(step.spec, spec)",

@@ -73,7 +73,7 @@ class Site(ThreadingHTTPServer):
 
 @pytest.fixture
 def site(both: Clusters, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setattr("swarmbus.features.swarm_migration.core.responses.limits.get_deadline", lambda *_: 0.0)
+    monkeypatch.setattr("swarmbus.features.swarm_migration.core.responses.get_deadline", lambda *_: 0.0)
     with Site() as server:
         both.original["shop_web"]["EndpointSpec"] = {"Ports": [{**PORT, "PublishedPort": server.server_port}]}
         both.docker.nodes[0]["Status"]["Addr"] = "127.0.0.1"
