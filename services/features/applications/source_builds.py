@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
 from threading import Event
 
 from swarmbus.features.applications.builders import packaging, sensitive_files, source_files
@@ -16,7 +15,7 @@ from swarmbus.features.applications.builders.architectures import (
     choose_architectures,
 )
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
-from swarmbus.features.applications.core.build_hints import complete_commands, rewrite_hints
+from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
 from swarmbus.features.applications.detection.procfile import extract_shell_line, format_cd_command, read_build_command
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
@@ -24,7 +23,6 @@ from swarmbus.features.releases.interface.attachments import list_attachments
 from swarmbus.features.releases.interface.planning import PackagedApp, SourceBuildsPart, choose_image_tag
 from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.features.releases.interface.variables import AppVariables
-from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -78,10 +76,9 @@ async def _package_directory(
     loop = asyncio.get_running_loop()
 
     app = owners[0].annotations.labels.get(STACK_LABEL, "")
-    name_app = partial(complete_commands, app=app, deploy_command=scope.format_deploy_command(app) if scope else "")
 
     def report(message: str) -> None:
-        loop.call_soon_threadsafe(context.output.print_to_stderr, name_app(message))
+        loop.call_soon_threadsafe(context.output.print_to_stderr, message)
 
     is_operator = await context.is_operator()
     allowed = packaging.mask_variables(variables.environment, variables.unapproved, is_operator=is_operator)
@@ -92,15 +89,13 @@ async def _package_directory(
     env = packaging.select_build_variables(owners, allowed, dict(build.args), attached)
     canceled = Event()
     try:
-        program, toolchains = await asyncio.to_thread(
-            _build_image, build, env, owners, nodes, context.clock, report, canceled
-        )
-    except SwarmError as error:
-        rewrite_hints(error, name_app)
-        raise
+        with hints_for_app(app, scope.format_deploy_command(app) if scope else ""):
+            program, toolchains = await asyncio.to_thread(
+                _build_image, build, env, owners, nodes, context.clock, report, canceled
+            )
     finally:
         canceled.set()
-    warnings = [name_app(warning) for each in toolchains for warning in each.warnings]
+    warnings = [warning for each in toolchains for warning in each.warnings]
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
     is_deployed = any(image_names.split_image(each.task.container.image)[1] == tag for each in existing)

@@ -11,7 +11,7 @@ import pytest
 from swarmbus.features.applications.builders.packaging import mask_variables
 from swarmbus.features.applications.builders.python.package_changes import read_package_changes, suggest_package_changes
 from swarmbus.features.applications.builders.python.unusable_packages import UnusablePackage
-from swarmbus.features.applications.core.build_hints import complete_commands, rewrite_hints, with_deploy_command
+from swarmbus.features.applications.core.build_hints import format_env_hint, hints_for_app, retrying_with
 from swarmbus.features.applications.workflows.source.package_hints import (
     PythonSource,
     find_package_date,
@@ -23,12 +23,14 @@ CHANGES = "PYTHON_PACKAGE_CHANGES"
 
 
 def test_hint_of_build_is_one_command() -> None:
-    error = InvalidArgument.at("uv.lock", "is old", hint="run `swarmctl env set APP A=1`")
-    rewrite_hints(error, lambda hint: complete_commands(hint, "shop", "swarmctl deploy --name shop"))
-    rewrite_hints(error, lambda hint: with_deploy_command(hint, "swarmctl deploy --setup"))
-    assert error.problems[0].hint == "run `swarmctl env set shop A=1 && swarmctl deploy --setup`"
-    assert error.problems[0].hint in str(error)
-    assert complete_commands("`swarmctl env set APP A=1`", "a", "") == "`swarmctl env set a A=1`, and deploy again"
+    with hints_for_app("shop", "swarmctl deploy --name shop"):
+        plain = format_env_hint("A=1")
+        assert plain == "run `swarmctl env set shop A=1 && swarmctl deploy --name shop`"
+        with retrying_with(lambda: "swarmctl deploy --setup"):
+            assert format_env_hint("A=1") == "run `swarmctl env set shop A=1 && swarmctl deploy --setup`"
+            assert format_env_hint("A=1", has_failed=False) == plain
+    with hints_for_app("a", ""):
+        assert format_env_hint("A=1") == "run `swarmctl env set a A=1`, and deploy again"
 
 
 @pytest.mark.parametrize("value", ["--index-url=a", "a@https://a", "./a", "a-1-py3-none-any.whl", "a>", "a,b"])

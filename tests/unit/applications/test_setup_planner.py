@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from swarmbus.client.build import service_spec
-from swarmbus.features.applications.core.setup.model import AppState, SetupPlan
+from swarmbus.features.applications.core.setup.model import AppState, DeployCommands, SetupPlan
 from swarmbus.features.applications.core.setup.planner import list_offered, plan_setup
 from swarmbus.features.applications.core.setup.text import format_reminder
 from swarmbus.features.applications.detection.manifests.model import AppManifest, DeclaredVariable
@@ -189,7 +189,7 @@ def test_setup_never_creates_unmanaged_database() -> None:
         "secret create shop-mysql-password - && { swarmctl db recipe mysql shop | swarmctl stack deploy -c - shop-mysql; "
         'swarmctl env set shop DATABASE_URL=mysql://app:"$password"@127.0.0.1:3306/app; }'
     )
-    assert format_reminder("shop", [mysql], "swarmctl deploy --setup", has_failed=True)[-1] == "    swarmctl deploy"
+    assert format_reminder("shop", [mysql], DeployCommands(), has_failed=True)[-1] == "    swarmctl deploy"
     assert (postgres.remedy, postgres.is_automatic) == ("swarmctl env set shop DATABASE_URL=VALUE", False)
 
 
@@ -247,7 +247,7 @@ def test_later_deployments_list_placeholders() -> None:
 
 
 def test_reminder_ends_with_commands_in_order() -> None:
-    lines = format_reminder("shop", plan(DJANGO).items, "swarmctl deploy --setup", has_failed=True)
+    lines = format_reminder("shop", plan(DJANGO).items, DeployCommands(), has_failed=True)
     assert lines[-2:] == ["    swarmctl env set shop API_TOKEN=VALUE", "    swarmctl deploy --setup"]
 
 
@@ -280,7 +280,7 @@ def test_preview_migrates_only_its_own_database(needs: AppNeeds, state: dict[str
 def test_volume_for_unsaved_data_precedes_commands_that_restart_tasks() -> None:
     found = plan(DJANGO, unsaved_files=("db.sqlite3",), has_unsaved_data=True, has_worked=True)
     assert found.items[0].remedy == MOUNT
-    lines = format_reminder("shop", found.items, "swarmctl deploy --setup", has_failed=True)
+    lines = format_reminder("shop", found.items, DeployCommands(), has_failed=True)
     assert lines[-3:-1] == [f"    {MOUNT}", "    swarmctl env set shop DATABASE_URL=VALUE API_TOKEN=VALUE"]
 
 
@@ -317,7 +317,7 @@ def test_setup_moves_data_only_before_application_has_any() -> None:
 def test_risky_migration_is_left_to_user() -> None:
     (item,) = plan(AppNeeds(migration=Migration("drizzle-kit push", "drizzle.config.ts", "can drop tables"))).items
     assert (item.is_automatic, item.warning) == (False, "can drop tables")
-    assert format_reminder("shop", [item], "swarmctl deploy --setup", has_failed=False)[-1] == "    swarmctl deploy"
+    assert format_reminder("shop", [item], DeployCommands(), has_failed=False)[-1] == "    swarmctl deploy"
 
 
 def test_working_application_keeps_its_fixed_port() -> None:

@@ -35,6 +35,7 @@ from swarmbus.features.applications.builders.toolchain import (
     BuildRequest,
     Toolchain,
 )
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
 
@@ -53,10 +54,7 @@ _HOME_FILES: Final = (
     ".yarnrc", ".yarnrc.yml", ".bunfig.toml", ".config/pnpm/rc", ".config/pnpm/auth.ini",
 )  # fmt: skip  # several items per line
 """The files in which Git and package managers find the deployer's credentials for private dependencies."""
-_LEGACY_OPENSSL_HINT: Final = (
-    "webpack 4 uses a hash that Node.js 17 and later disable; upgrade the build tool, or run "
-    "`swarmctl env set APP NODE_OPTIONS=--openssl-legacy-provider`"
-)
+_LEGACY_OPENSSL_HINT: Final = "webpack 4 uses a hash that Node.js 17 and later disable; upgrade the build tool, or "
 _POLL_INTERVAL_S: Final = 0.2
 _PACKAGE_SETS_MAX: Final = 8
 _OUTPUT_BYTES_MAX: Final = 64 << 10
@@ -319,7 +317,7 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
     for remedy in command.diagnose(output) if command.diagnose else ():
         error.add_note(remedy)
     if "ERR_OSSL_EVP_UNSUPPORTED" in output:
-        error.add_note(_LEGACY_OPENSSL_HINT)
+        error.add_note(_LEGACY_OPENSSL_HINT + format_env_hint("NODE_OPTIONS=--openssl-legacy-provider"))
     elif command.hint:
         error.add_note(command.hint)
     raise error

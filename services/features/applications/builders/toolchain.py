@@ -3,8 +3,7 @@
 A language is a function that takes a ``BuildRequest`` and returns a ``Toolchain``, or None if the application doesn't
 use that language. ``packaging.LANGUAGES`` lists them. A language never writes to the application's directory.
 
-In a message, write a command as ``swarmctl env set APP …``, in backticks. The deployment inserts the application's name,
-and appends the command that deploys again.
+To suggest a variable in a message, use ``build_hints.format_env_hint``.
 """
 
 from __future__ import annotations

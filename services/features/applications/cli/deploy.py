@@ -22,6 +22,8 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
+from swarmbus.features.applications.core.build_hints import retrying_with
+from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.detection.procfile import PROCFILE
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_stack_file import find_stack_file
@@ -161,12 +163,12 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         plan = await roll_back(deployment, Path(), flags.to or "")
         return await report_deployment(deployment, plan.stack, context.output.print_line)
     try:
-        plan = await deploy_app(deployment, Path(), offer, files)
+        with retrying_with(offer.format_next_command):
+            plan = await deploy_app(deployment, Path(), offer, files)
         code = await report_outcome(deployment, plan.stack, context.output.print_line)
         hint = offer.format_package_hint(deployment.failures.values())
     except SwarmError as error:
         hint = offer.format_package_hint([error])
-        offer.complete_hints(error)
         if isinstance(error, Unavailable) or not (hint or offer.format_reminder(has_failed=True)):
             raise
         print_error_with_hints(context.output, error)
@@ -181,7 +183,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
 
 
 def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
-    arguments = ["swarmctl", "deploy", "--setup", *(f"--compose-file={each}" for each in flags.compose_file)]
+    arguments = [f"--compose-file={each}" for each in flags.compose_file]
     arguments += [f"--env-file={each}" for each in flags.env_file]
     for name in _REPEATED_FLAGS:
         if value := getattr(flags, name.replace("-", "_")):
@@ -194,7 +196,9 @@ def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
     return SetupOffer(
         is_accepted=flags.setup == "true",
         ask=ask if can_ask else None,
-        command=shlex.join(arguments),
+        commands=DeployCommands(
+            shlex.join(("swarmctl", "deploy", "--setup", *arguments)), shlex.join(("swarmctl", "deploy", *arguments))
+        ),
         suggests_packages=True,
     )
 

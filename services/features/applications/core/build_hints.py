@@ -1,34 +1,50 @@
-"""Completes the commands in a build's hints, so that each remedy is one line to paste."""
+"""Formats the commands in the hints of a detection or a build, so that each one is a complete line to paste.
+
+A deployment describes itself with ``hints_for_app`` and ``retrying_with``. The description is in context variables,
+which ``asyncio.to_thread`` passes on, because almost every step of a build can produce a hint.
+"""
 
 from __future__ import annotations
 
-import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
-from msgspec.structs import replace
-
-from swarmbus.kit.errors import SwarmError
-
-_ENV_COMMAND: Final = re.compile(r"`(swarmctl env (?:un)?set) APP ([^`\n]*)`")
-_DEPLOY_COMMAND: Final = re.compile(r"(?<= && )swarmctl deploy\b[^`\n]*(?=`)")
+_APP: Final[ContextVar[tuple[str, str]]] = ContextVar("app", default=("APP", ""))
+_RETRY: Final[ContextVar[Callable[[], str] | None]] = ContextVar("retry", default=None)
 
 
-def complete_commands(message: str, app: str, deploy_command: str) -> str:
-    """Insert the application's name in each ``swarmctl env`` command, and append ``deploy_command`` if it is known."""
-    end = f" && {deploy_command}`" if deploy_command else "`, and deploy again"
-    return _ENV_COMMAND.sub(lambda found: f"`{found[1]} {shlex.quote(app)} {found[2]}{end}", message)
+@contextmanager
+def hints_for_app(name: str, deploy_command: str) -> Iterator[None]:
+    """Set the application's name, and the command that deploys it, which is empty if it is unknown."""
+    token = _APP.set((name, deploy_command))
+    try:
+        yield
+    finally:
+        _APP.reset(token)
 
 
-def with_deploy_command(message: str, command: str) -> str:
-    """Replace the deployment at the end of each completed command."""
-    return _DEPLOY_COMMAND.sub(lambda _: command, message)
+@contextmanager
+def retrying_with(format_command: Callable[[], str]) -> Iterator[None]:
+    """Set the function that returns the command that repeats a failed deployment, with its flags."""
+    token = _RETRY.set(format_command)
+    try:
+        yield
+    finally:
+        _RETRY.reset(token)
 
 
-def rewrite_hints(error: SwarmError, rewrite: Callable[[str], str]) -> None:
-    """Change an error's notes, and the hints of its problems, which its message can repeat."""
-    error.__notes__ = [rewrite(each) for each in getattr(error, "__notes__", ())]
-    if problems := error.details.problems:
-        error.details = replace(error.details, problems=tuple(replace(x, hint=rewrite(x.hint)) for x in problems))
-        error.message = rewrite(error.message)
+def format_retry_command(default: str = "swarmctl deploy") -> str:
+    format_command = _RETRY.get()
+    return default if format_command is None else format_command()
+
+
+def format_env_hint(arguments: str, *, subcommand: str = "set", has_failed: bool = True) -> str:
+    """Return the step that changes variables and deploys again. The caller quotes ``arguments`` for a shell."""
+    name, deploy = _APP.get()
+    command = f"swarmctl env {subcommand} {shlex.quote(name)} {arguments}"
+    if not deploy:
+        return f"run `{command}`, and deploy again"
+    return f"run `{command} && {format_retry_command(deploy) if has_failed else deploy}`"

@@ -10,6 +10,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.directory_deploy import (
     check_app_name,
@@ -92,7 +93,8 @@ async def deploy_directory(
         return await build_deploy_result(
             deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
         )
-    offer = SetupOffer(is_accepted=setup, command="deploy_directory(..., setup=True)")
+    call = "deploy_directory(..., setup=True)"
+    offer = SetupOffer(is_accepted=setup, commands=DeployCommands(call, call))
     if dry_run:
         file, _ = await load_app_directory(deployment.context, path, deployment.options, offer, is_dry_run=True)
         return await build_dry_run_result(deployment, file, offer.planned_steps)

@@ -161,6 +161,6 @@ def format_database_remedy(spec: ServiceSpec, paths: Iterable[str]) -> Remedy:
     return suggest(f"{advice}run ", host_script(format_set_command(stack, (*list_persistent_paths(spec), *entries))))
 
 
-def format_set_command(stack: str, entries: Iterable[str]) -> str:
+def format_set_command(stack: str, entries: Iterable[str], deploy_command: str = "swarmctl deploy") -> str:
     assignment = f"{PERSISTENT_PATHS}={','.join(dict.fromkeys(entries))}"
-    return f"swarmctl env set {stack} {shlex.quote(assignment)} && swarmctl deploy"
+    return f"swarmctl env set {stack} {shlex.quote(assignment)} && {deploy_command}"

@@ -51,6 +51,7 @@ from swarmbus.features.applications.builders.toolchain import (
     CachedOutput,
     Toolchain,
 )
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_lines, list_command_tokens
 from swarmbus.features.applications.detection.go import GO_MOD
 from swarmbus.features.applications.detection.node import (
@@ -441,7 +442,7 @@ def _list_commands(
 
     def run_script(name: str, path: str = "") -> tuple[BuildCommand, ...]:
         file = posixpath.join(path, PACKAGE_JSON)
-        skip = f"run `swarmctl env set APP {DISABLE_VARIABLE}=1`"
+        skip = format_env_hint(f"{DISABLE_VARIABLE}=1")
         hint = f"fix the {name} script in {file}; if the application needs no Node.js, {skip}"
         command = BuildCommand(f"{manager.name} run {shlex.quote(name)}", hint, directory=path)
         if name == project.packages[path].build_script and (line := _omit_migration(request, project.packages[path])):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.model.workloads.app_variables import NODE_VERSION
 
 _PACKAGE: Final = re.compile(r"gyp ERR! cwd \S*node_modules/((?:@[\w.-]+/)?[\w.-]+)")
@@ -34,7 +35,7 @@ _REMEDIES: Final = (
 
 
 def format_version_remedy(major: int) -> str:
-    return f"run `swarmctl env set APP {NODE_VERSION}={major}`"
+    return format_env_hint(f"{NODE_VERSION}={major}")
 
 
 def list_native_module_remedies(output: str, node_major: int) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.node import (
     LOCK_FILES,
     PACKAGE_JSON,
@@ -88,11 +89,11 @@ def without_frozen_lock(manager: PackageInstaller) -> PackageInstaller:
 def list_resolution_remedies(output: str) -> list[str]:
     """Return the remedy for a failed installation, if the package manager rejected the versions of the packages."""
     if re.search(r"(?m)^npm (?:error|ERR!) code ERESOLVE", output):
-        command = "swarmctl env set APP NPM_CONFIG_LEGACY_PEER_DEPS=true"
-        return [f"to ignore conflicts between peer dependencies, as npm 6 did, run `{command}`"]
+        step = format_env_hint("NPM_CONFIG_LEGACY_PEER_DEPS=true")
+        return [f"to ignore conflicts between peer dependencies, as npm 6 did, {step}"]
     if _OUTDATED_LOCK.search(output):
-        command = f"swarmctl env set APP {DISABLE_FROZEN_LOCKFILE}=1"
-        return [f"to install versions that the lock file doesn't have, run `{command}`"]
+        step = format_env_hint(f"{DISABLE_FROZEN_LOCKFILE}=1")
+        return [f"to install versions that the lock file doesn't have, {step}"]
     return []
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.toolchain import APP_DIR, BuildCommand, BuildRequest
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.python import (
     OVERRIDE_VARIABLE,
@@ -115,7 +116,7 @@ def warn_about_static_files(request: BuildRequest, packages: Path) -> Iterator[s
     if WHITENOISE_VARIABLE not in request.env and lacks_static_file_server(request.directory, request.files):
         yield (
             "Django doesn't serve static files in production, so pages may lack their styles\n  hint: to serve them with "
-            f"WhiteNoise, run `swarmctl env set APP {WHITENOISE_VARIABLE}=1`"
+            "WhiteNoise, " + format_env_hint(f"{WHITENOISE_VARIABLE}=1", has_failed=False)
         )
 
 
@@ -156,13 +157,13 @@ def _diagnose_failure(
     remedies = []
     is_development = re.search(r"dev|local", served.rpartition(".")[2]) or _MISSING_MODULE.search(output)
     if production and served not in production and is_development:
-        remedies.append(f"to use the production settings, run `swarmctl env set APP {_VARIABLE}={production[0]}`")
+        remedies.append("to use the production settings, " + format_env_hint(f"{_VARIABLE}={production[0]}"))
     if names := _MISSING_VARIABLE.findall(output):
         value = '"$(openssl rand -hex 32)"' if re.fullmatch(r"(DJANGO_)?SECRET_KEY", names[-1]) else "VALUE"
-        remedies.append(f"the settings need {names[-1]}: run `swarmctl env set APP {names[-1]}={value}`")
+        remedies.append(f"the settings need {names[-1]}: " + format_env_hint(f"{names[-1]}={value}"))
     elif (modules := _MISSING_MODULE.findall(output)) and (remedy := suggest_package(modules[-1])):
         remedies.append(remedy)
     # The server would fail on the same import, and the deployment suggests other packages.
     if not find_missing_package(output) and "ImportError: cannot import name" not in output:
-        remedies.append("to skip this step, run `swarmctl env set APP DISABLE_COLLECTSTATIC=1`")
+        remedies.append("to skip this step, " + format_env_hint("DISABLE_COLLECTSTATIC=1"))
     return remedies

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from packaging.utils import canonicalize_name
 
 from swarmbus.features.applications.builders.python.project_files import PYPROJECT, get_table, read_pyproject_table
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition
 
 EXTRAS_VARIABLE: Final = "PYTHON_EXTRAS"
@@ -88,8 +89,8 @@ def select_needed_extras(project: Path, extras: Sequence[Extra], needs: Iterable
     return selected
 
 
-def format_extras_hint(names: Iterable[str]) -> str:
-    return f"run `swarmctl env set APP {EXTRAS_VARIABLE}={','.join(dict.fromkeys(names))}`"
+def format_extras_hint(names: Iterable[str], *, has_failed: bool = True) -> str:
+    return format_env_hint(f"{EXTRAS_VARIABLE}={','.join(dict.fromkeys(names))}", has_failed=has_failed)
 
 
 def list_package_names(entries: Iterable[str | Mapping[str, Any]]) -> set[str]:

@@ -14,6 +14,7 @@ from packaging.utils import canonicalize_name
 
 from swarmbus.features.applications.builders.python.requirements_file import parse_requirement
 from swarmbus.features.applications.builders.python.unusable_packages import UnusablePackage
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.python_imports import KNOWN_PACKAGES
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
@@ -86,7 +87,7 @@ def suggest_package_changes(env: Mapping[str, str], unusable: Iterable[UnusableP
     others = [name for name in entries if name not in omitted]
     conditions = [f"with another release of {', '.join(others)}"] if others else []
     conditions += [f"without {', '.join(omitted)}"] if omitted else []
-    return f"if the application works {' and '.join(conditions)}, run `swarmctl env set APP {assignment}`"
+    return f"if the application works {' and '.join(conditions)}, {format_env_hint(assignment)}"
 
 
 def _index_entries(entries: Iterable[str]) -> dict[str, str]:

@@ -41,6 +41,7 @@ from swarmbus.features.applications.builders.python.unusable_packages import bui
 from swarmbus.features.applications.builders.python.version_choice import choose_interpreter, suggest_version
 from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.production_checks import warn_about_debug_mode
 from swarmbus.features.applications.detection.static_site import detect_mkdocs_site
@@ -80,8 +81,8 @@ def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchai
             raise
         if not request.is_set(DISABLE_FROZEN_LOCKFILE):
             *others, last = error.problems
-            command = f"swarmctl env set APP {DISABLE_FROZEN_LOCKFILE}=1"
-            hints = (last.hint, f"to install versions that the lock file doesn't have, run `{command}`")
+            step = format_env_hint(f"{DISABLE_FROZEN_LOCKFILE}=1")
+            hints = (last.hint, f"to install versions that the lock file doesn't have, {step}")
             raise InvalidArgument.of((*others, replace(last, hint="; or, ".join(filter(None, hints))))) from None
     request.report(f"warning: {_describe_unfrozen_lock(file)}")
     return _build_from_file(request, unlocked, project)
@@ -182,7 +183,7 @@ def _suggest_extra(selected: Sequence[Extra], extras: Sequence[Extra], module: s
 def _warn_about_production_extras(selected: Sequence[Extra], extras: Sequence[Extra]) -> Iterator[str]:
     for extra in extras:
         if extra.name in PRODUCTION_NAMES and extra not in selected and extra.packages:
-            hint = format_extras_hint(each.name for each in (*selected, extra))
+            hint = format_extras_hint((each.name for each in (*selected, extra)), has_failed=False)
             yield f"the optional dependencies in {extra.name} are not installed\n  hint: to install them, {hint}"
 
 
@@ -206,7 +207,8 @@ def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterato
     if resolver.date is not None:
         yield (
             f"the packages are from {resolver.date}, so they lack later security fixes\n"
-            f"  hint: once the application supports newer ones, run `swarmctl env unset APP {PYTHON_PACKAGES_DATE}`"
+            f"  hint: once the application supports newer ones, "
+            + format_env_hint(PYTHON_PACKAGES_DATE, subcommand="unset", has_failed=False)
         )
     elif name == PYPROJECT:
         yield f"{name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"

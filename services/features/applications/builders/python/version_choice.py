@@ -23,6 +23,7 @@ from swarmbus.features.applications.builders.python.project_files import (
 )
 from swarmbus.features.applications.builders.python.resolver import Resolver
 from swarmbus.features.applications.builders.python.workspace import Workspace
+from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.operations.packages.interpreter_sources import (
     DEFAULT_MINOR,
@@ -119,7 +120,7 @@ def suggest_version(workspace: Workspace, resolver: Resolver, architectures: Seq
 
 
 def _format_remedy(minor: int) -> str:
-    return f"run `swarmctl env set APP {VERSION_VARIABLE}=3.{minor}`"
+    return format_env_hint(f"{VERSION_VARIABLE}=3.{minor}")
 
 
 def _choose_from_files(

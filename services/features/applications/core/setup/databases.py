@@ -103,7 +103,7 @@ def plan_databases(
                 notes.append(f"{state.name} {usage}; to start over with {item.subject}{command}")
         elif need.is_optional and not any(name in required for name in list_address_variables(need)):
             notes.append(f"optional: {item.subject} ({need.source}){command}")
-        elif need.kind in RECIPE_KINDS and item.remedy == format_recipe_command(need.kind, state.name):
+        elif item.is_recipe:
             items.append(_spell_out_recipe(item, need, needs, state))
             variables.update(need.variables)
         elif state.has_worked and item.database and _has_remote_default(need, needs, state):
@@ -141,7 +141,9 @@ def _leave_to_user(item: SetupItem, need: DatabaseNeed, state: AppState) -> Setu
         f"{state.name} may be using the database at the default address in its source, and another one would not "
         f"have that data; to keep using it, run only `{keep}` with that address"
     )
-    return item._replace(remedy=item.remedy or keep, database=None, warning=warning)
+    if not item.remedy:
+        item = item._replace(remedy=keep, has_placeholder=True, needs_deployment=False)
+    return item._replace(database=None, warning=warning)
 
 
 def _has_own_data(
@@ -233,11 +235,15 @@ def _plan_database(need: DatabaseNeed, state: AppState, taken: Collection[str], 
     external = format_env_command(app, {address: "VALUE"})
     own = [name for name in need.variables if name in state.environment and name not in state.defaults]
     if credentials := [name for name in own if need.variables[name] in {"{user}", "{password}", "{name}", "{port}"}]:
-        return SetupItem(subject, f"{need.source}; {credentials[0]} is set, but {address} isn't", external)
+        return SetupItem(
+            subject, f"{need.source}; {credentials[0]} is set, but {address} isn't", external, has_placeholder=True
+        )
     if not state.can_create_databases:
-        return SetupItem(subject, need.source, external)
+        return SetupItem(subject, need.source, external, has_placeholder=True)
     if need.kind in RECIPE_KINDS:
-        return SetupItem(subject, need.source, format_recipe_command(need.kind, app))
+        return SetupItem(
+            subject, need.source, format_recipe_command(need.kind, app), needs_deployment=True, is_recipe=True
+        )
     defaults = _USUAL_TEMPLATES[need.kind] if is_primary else {}
     templates = {name: text for name, text in need.variables.items() if name not in own and defaults.get(name) != text}
     need = need._replace(variables=templates)
@@ -250,7 +256,7 @@ def _plan_database(need: DatabaseNeed, state: AppState, taken: Collection[str], 
         options += "".join(f" --extension {shlex.quote(each)}" for each in need.extensions)
         # Only a deployment can create a database that expires with its preview.
         command = "" if state.is_preview else f"swarmctl db create {name}{options} --attach {app}{flags}"
-        return SetupItem(subject, need.source, command, database=DatabaseSetup(name, need))
+        return SetupItem(subject, need.source, command, database=DatabaseSetup(name, need), needs_deployment=True)
     state_text = (
         f"{found.name} is attached without {address}" if found.prefix else f"{found.name} exists, with its data"
     )

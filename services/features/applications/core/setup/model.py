@@ -77,10 +77,23 @@ class SetupItem(NamedTuple):
     """Whether its remedy must come first, because any other one restarts the tasks, which deletes data."""
     fixes: tuple[Fixable, ...] = ()
     """The problems of a running application that its variables end."""
+    has_placeholder: bool = False
+    """Whether the user must replace VALUE in the remedy."""
+    needs_deployment: bool = False
+    """Whether a deployment must follow the remedy, which otherwise updates a running application itself."""
+    is_recipe: bool = False
+    """Whether the remedy prints a stack file for a database server."""
 
     @property
     def is_automatic(self) -> bool:
         return bool(self.values or self.secrets or self.database)
+
+
+class DeployCommands(NamedTuple):
+    """The commands that repeat a deployment."""
+
+    with_setup: str = "swarmctl deploy --setup"
+    without_setup: str = "swarmctl deploy"
 
 
 class SetupPlan(NamedTuple):

@@ -173,7 +173,11 @@ def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[Se
     """Yield the variables that only the user knows. Those of other services get a command that does without them."""
     found = {each.name: value for each in needs if (value := find_placeholder(each.name)) is not None}
     if own := [each for each in needs if each.name not in found]:
-        yield SetupItem(*_describe_unknown(own), format_env_command(state.name, {each.name: "VALUE" for each in own}))
+        yield SetupItem(
+            *_describe_unknown(own),
+            format_env_command(state.name, {each.name: "VALUE" for each in own}),
+            has_placeholder=True,
+        )
     if not found:
         return
     values = {name: value for name, value in found.items() if value != RANDOM}
@@ -207,10 +211,12 @@ def _plan_migration(migration: Migration | None, state: AppState, *, has_own_dat
             f"  command: {command}",
             "  deploy: {mode: replicated-job, restart_policy: {condition: none}}",
         )
-        yield SetupItem("a migration", migration.source, "\n".join(lines))
+        yield SetupItem("a migration", migration.source, "\n".join(lines), needs_deployment=True)
     else:
         values = {RELEASE_COMMAND: migration.command}
-        item = SetupItem("a migration", migration.source, format_env_command(state.name, values), values)
+        item = SetupItem(
+            "a migration", migration.source, format_env_command(state.name, values), values, needs_deployment=True
+        )
         if migration.warning:
             item = item._replace(values={}, warning=migration.warning)
         if state.is_preview and not has_own_data:
@@ -272,7 +278,7 @@ def _plan_files(sqlite_files: Sequence[str], places: Sequence[DataPath], state: 
         "  volumes: {data: {}}      # at the top level",
         f"or, to keep the data where it is, run `{command}`",
     )
-    yield SetupItem(subject, reason, "\n".join(lines), is_urgent=state.has_unsaved_data)
+    yield SetupItem(subject, reason, "\n".join(lines), needs_deployment=True, is_urgent=state.has_unsaved_data)
 
 
 def _is_relative(path: str) -> bool:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from swarmbus.features.applications.core.setup.model import SetupItem
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
+from swarmbus.features.applications.core.setup.model import DeployCommands, SetupItem
 
 _TEXT_LENGTH_MAX: Final = 200
 
@@ -20,25 +19,23 @@ def format_items(items: Iterable[SetupItem], *, with_remedies: bool = True) -> I
             yield f"      warning: {item.warning}"
 
 
-def format_reminder(app: str, items: Sequence[SetupItem], command: str, *, has_failed: bool) -> list[str]:
-    """Return the last lines of a deployment that lacked these items. ``command`` repeats it with ``--setup``."""
+def format_reminder(app: str, items: Sequence[SetupItem], commands: DeployCommands, *, has_failed: bool) -> list[str]:
+    """Return the last lines of a deployment that lacked these items."""
     if not items:
         return []
     subjects = ", ".join(_shorten(each.subject) for each in items)
     lines = [f"warning: {app} {'still needs' if has_failed else 'was deployed without'}: {subjects}"]
     manual = [each for each in items if not each.is_automatic]
     lines += (f"  {each.warning}" for each in items if each.warning)
-    has_placeholder = any("=VALUE" in each.remedy for each in manual)
+    has_placeholder = any(each.has_placeholder for each in manual)
     action = "replace each VALUE, and run" if has_placeholder else "to fix that, and the problems that it causes"
     lines.append(f"  hint: {action}:")
     listed = [each for each in items if not each.is_automatic or (manual and each.is_urgent)]
     lines += (f"    {line}" for each in listed for line in each.remedy.splitlines())
-    # These commands update a running application themselves.
-    is_released = all(each.remedy.startswith(("swarmctl env set", "swarmctl db attach")) for each in manual)
-    is_released &= not any(f" {RELEASE_COMMAND}=" in each.remedy for each in manual)
+    is_released = not any(each.needs_deployment for each in manual)
     if len(manual) < len(items):
-        return [*lines, f"    {command}"]
-    return lines if is_released and not has_failed else [*lines, f"    {command.replace(' --setup', '')}"]
+        return [*lines, f"    {commands.with_setup}"]
+    return lines if is_released and not has_failed else [*lines, f"    {commands.without_setup}"]
 
 
 def _shorten(text: str) -> str:

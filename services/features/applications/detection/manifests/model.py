@@ -34,8 +34,8 @@ class DeclaredProcess(NamedTuple):
 class AppManifest(NamedTuple):
     variables: tuple[DeclaredVariable, ...] = ()
     warnings: tuple[str, ...] = ()
-    is_unreadable: bool = False
-    """Whether an error hides all of the file's variables."""
+    read_error: str = ""
+    """The error that hides all of the file's variables, if any."""
     databases: tuple[DatabaseNeed, ...] = ()
     """The databases that the first deployment creates and attaches."""
     needs: tuple[VariableNeed, ...] = ()

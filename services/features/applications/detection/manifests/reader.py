@@ -31,7 +31,7 @@ def read_app_manifest(directory: Path, preferred: str = "") -> AppManifest:
         return AppManifest()
     chosen, *others = found
     unused = (f"{each.file} is ignored, because {chosen.file} is used" for each in others if each.has_settings)
-    errors = (warning for each in others if each.is_unreadable for warning in each.warnings)
+    errors = (warning for each in others if each.read_error for warning in each.warnings)
     return chosen._replace(warnings=(*chosen.warnings, *unused, *errors))
 
 
@@ -41,7 +41,7 @@ def _read_file(directory: Path, name: str) -> AppManifest:
             raise InvalidArgument("it is a link to a file outside the application's directory")
         manifest = _READERS[name](directory)
     except InvalidArgument as error:
-        return AppManifest(warnings=(f"{name} is ignored: {error}",), is_unreadable=True, file=name)
+        return AppManifest(warnings=(f"{name} is ignored: {error}",), read_error=str(error), file=name)
     attached = {variable for each in manifest.databases for variable in each.variables}
     unset = (each.name for each in manifest.variables if each.is_required and not (each.value or each.is_generated))
     needs = (classify_variable(each, name) for each in unset if each not in attached and is_variable_name(each))

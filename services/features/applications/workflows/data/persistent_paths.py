@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.releases.interface.variables import fetch_variables, with_used_variables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
@@ -74,7 +75,7 @@ async def apply_persistent_paths(
     if not may_drop and (dropped := model.list_dropped_paths(deployed, entries)):
         change = f"{file.name} would no longer see its data in {', '.join(dropped)}, which {PERSISTENT_PATHS} lacks"
         error = FailedPrecondition(change)
-        command = model.format_set_command(file.name, (*entries, *dropped))
+        command = model.format_set_command(file.name, (*entries, *dropped), format_retry_command())
         error.add_note(f"to keep using that data, run `{command}`")
         if PERSISTENT_PATHS in variables.unapproved:
             error.add_note("an admin didn't set the current paths, and approves them with that command: review them")

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from swarmbus.features.applications.builders.python.package_changes import format_changes_assignment
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
+from swarmbus.features.applications.core.build_hints import format_env_hint, format_retry_command
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.detection import list_nested_applications, list_start_commands
 from swarmbus.features.applications.detection.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
@@ -160,7 +161,7 @@ def _build_missing_requirements_error(directory: Path, framework: str) -> Invali
     content = f"the line `-r {nested[0]}`" if nested else f"one line for each package, such as `{framework.lower()}`"
     packages, unknown = list_imported_packages(directory)
     if assignment := format_changes_assignment({}, packages):
-        content += f"\n    or, to install those that the code imports, run `swarmctl env set APP {assignment}`"
+        content += f"\n    or, to install those that the code imports, {format_env_hint(assignment)}"
         content += f"\n    the list lacks the packages that provide {', '.join(unknown)[:200]}" if unknown else ""
     return InvalidArgument.at(
         str(directory.absolute()),
@@ -184,7 +185,7 @@ def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCom
     lines = "".join(f"\n      {each.process}: {each.line}" for each in suggested)
     hints = [each.remedy for each in candidates if each.remedy and (len(candidates) == 1 or not each.line)]
     if not candidates and (nested := list_nested_applications(directory)):
-        commands = ", or ".join(f"`cd {shlex.quote(each)} && swarmctl deploy`" for each in nested)
+        commands = ", or ".join(f"`cd {shlex.quote(each)} && {format_retry_command()}`" for each in nested)
         hints.append(f"if the application is in a subdirectory, run {commands}")
     if lines:
         hints.append(

@@ -21,9 +21,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.packaging import mask_variables
-from swarmbus.features.applications.core.build_hints import rewrite_hints, with_deploy_command
 from swarmbus.features.applications.core.fixable import Fixable
-from swarmbus.features.applications.core.setup.model import AppState, SetupItem, SetupPlan
+from swarmbus.features.applications.core.setup.model import AppState, DeployCommands, SetupItem, SetupPlan
 from swarmbus.features.applications.core.setup.old_packages import format_date_hint, may_be_package_change
 from swarmbus.features.applications.core.setup.placeholders import RANDOM
 from swarmbus.features.applications.core.setup.planner import FERNET, list_offered, plan_setup
@@ -87,13 +86,13 @@ class SetupOffer:
         *,
         is_accepted: bool = False,
         ask: Callable[[str], bool] | None = None,
-        command: str = "swarmctl deploy --setup",
+        commands: DeployCommands = DeployCommands(),
         suggests_packages: bool = False,
     ) -> None:
         self._suggests_packages = suggests_packages
         self._is_accepted = is_accepted
         self._ask = ask
-        self._command = command
+        self._commands = commands
         self._app = ""
         self._missing: Sequence[SetupItem] = ()
         self._closing_notes: Sequence[str] = ()
@@ -117,26 +116,22 @@ class SetupOffer:
 
     def format_reminder(self, *, has_failed: bool) -> str:
         """Return the text that ends the deployment's output, which is empty if the application is complete and safe."""
-        lines = format_reminder(self._app, self._missing, self._command, has_failed=has_failed)
+        lines = format_reminder(self._app, self._missing, self._commands, has_failed=has_failed)
         return "\n".join((*self._closing_notes, *lines))
 
-    @property
-    def _next_command(self) -> str:
+    def format_next_command(self) -> str:
+        """Return the command that repeats this deployment, and accepts the offer if it is open."""
         is_offered = any(each.is_automatic for each in self._missing)
-        return self._command if is_offered else self._command.replace(" --setup", "", 1)
-
-    def complete_hints(self, error: SwarmError) -> None:
-        """Make the commands in an error's hints repeat this deployment's flags, and accept the offer if it is open."""
-        rewrite_hints(error, lambda hint: with_deploy_command(hint, self._next_command))
+        return self._commands.with_setup if is_offered else self._commands.without_setup
 
     def format_package_hint(self, errors: Iterable[SwarmError]) -> str:
         """Return the command that selects other Python packages, or an empty string if it wouldn't fix the errors."""
         texts = ["\n".join((str(each), *getattr(each, "__notes__", ()))) for each in errors]
         for source, text in product(self._sources, texts):
-            if hint := format_missing_package_hint(source, text, self._app, self._next_command):
+            if hint := format_missing_package_hint(source, text, self._app, self.format_next_command()):
                 return hint
         if self._package_date and any(may_be_package_change(x, lacks_setup=bool(self._missing)) for x in texts):
-            return format_date_hint(self._app, self._package_date, self._next_command)
+            return format_date_hint(self._app, self._package_date, self.format_next_command())
         return ""
 
     def _inspect_packages(self, app: LoadedApp, env: Mapping[str, str], now: float) -> None:
@@ -173,7 +168,7 @@ class SetupOffer:
             manual = ", ".join(each.subject for each in plan.items if not each.is_automatic)
             first, scope = (f"only you can provide {manual}; ", "the rest") if manual else ("", "all of this")
             if is_dry_run:  # A deployment ends with this command.
-                note(f"{first}to set up {scope}, run `{self._command}`")
+                note(f"{first}to set up {scope}, run `{self._commands.with_setup}`")
             elif self._ask is not None:
                 is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
         chosen = [each for each in offered if is_accepted or each.is_declared]
@@ -198,7 +193,7 @@ class SetupOffer:
         if others := [each for each in plan.items if not each.is_declared]:
             lines.append(f"{self._app} needs:")
             for item in others:
-                displayed = item._replace(remedy=item.remedy or self._command)
+                displayed = item._replace(remedy=item.remedy or self._commands.with_setup)
                 lines += format_items([displayed], with_remedies=not (self._is_accepted and item.is_automatic))
         if lines := [*lines, *plan.notes]:
             note("\n".join(lines))

@@ -9,7 +9,7 @@ from shutil import which
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.build_hints import complete_commands, rewrite_hints
+from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.procfile import render_stack_file
 from swarmbus.features.applications.workflows.data.persistent_paths import add_persistent_paths
@@ -80,12 +80,9 @@ async def find_stack_file(
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
         env = {} if is_offline else (await fetch_variables(context.client, name)).environment
         has_packages = bool(env.get(PYTHON_PACKAGE_CHANGES, "").strip())
-        try:
+        again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
+        with hints_for_app(name, again):
             found = await asyncio.to_thread(detect_app_definition, directory, no_docker, has_packages=has_packages)
-        except InvalidArgument as error:
-            again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
-            rewrite_hints(error, lambda hint: complete_commands(hint, name, again))
-            raise
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
         stored = (await fetch_variables(context.client, name)).environment

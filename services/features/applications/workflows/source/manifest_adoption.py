@@ -61,19 +61,19 @@ async def fetch_adoption(context: Context, directory: Path, app: str, existing: 
 def decide_adoption(manifest: AppManifest, label: str, service: str, *, is_first: bool) -> Adoption:
     """Return what applies, given the current label and the name of a process. Raises InvalidArgument."""
     is_adopted = bool(label) and label.partition(":")[0] == manifest.file
-    if is_adopted and manifest.is_unreadable and manifest.file != APP_JSON:
-        reason = f"cannot be read, and the application depends on it: {manifest.warnings[0].partition(': ')[2]}"
+    if is_adopted and manifest.read_error and manifest.file != APP_JSON:
+        reason = f"cannot be read, and the application depends on it: {manifest.read_error}"
         raise InvalidArgument.at(manifest.file, reason)
-    if is_adopted or (is_first and manifest.file and not manifest.is_unreadable):
+    if is_adopted or (is_first and manifest.file and not manifest.read_error):
         digest = sha256(repr(manifest.warnings).encode()).hexdigest()[:8]
         current = f"{manifest.file}:{digest}"
-        is_reported = label == current and not is_first and not manifest.is_unreadable
+        is_reported = label == current and not is_first and not manifest.read_error
         return Adoption(manifest._replace(warnings=()) if is_reported else manifest, is_first, current)
-    warnings = [*manifest.warnings] if manifest.is_unreadable else []
+    warnings = [*manifest.warnings] if manifest.read_error else []
     if label and not is_first:
         warnings.append(f"{label.partition(':')[0]} is missing, so its commands, values, and volumes no longer apply")
     if manifest.file == APP_JSON:
-        kept = AppManifest(manifest.variables, tuple(warnings), manifest.is_unreadable, needs=manifest.needs)
+        kept = AppManifest(manifest.variables, tuple(warnings), manifest.read_error, needs=manifest.needs)
         return Adoption(kept._replace(file=APP_JSON), is_first)
     if manifest.has_settings:
         warnings.append(
