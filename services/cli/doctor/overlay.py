@@ -19,7 +19,7 @@ from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
 from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.status.remedy import host_command, suggest
-from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
+from swarmbus.kit.runtime.host.overlay_support import diagnose_overlay_support
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
 from swarmbus.overlay.shell.kernel import TASK_ROUTE, KernelNetworking
 from swarmbus.overlay.shell.namespaces import get_namespace_path as place_of
@@ -40,7 +40,7 @@ async def run_overlay_checks(
     bus: Bus, socket_path: str, node: NodeId | None, now: float
 ) -> AsyncIterator[DiagnosticFinding]:
     """Run all overlay checks. ``node`` is None if no node is running."""
-    for each in check_overlay_support(missing_overlay_requirement()):
+    for each in check_overlay_support(*diagnose_overlay_support()):
         yield each
     if node is None:
         return
@@ -64,8 +64,7 @@ async def run_overlay_checks(
         yield each
 
 
-def check_overlay_support(lacks: str) -> Iterator[DiagnosticFinding]:
-    reason, _, remedy = lacks.partition(": ")
+def check_overlay_support(reason: str, remedy: str) -> Iterator[DiagnosticFinding]:
     if remedy:
         yield warning_finding("overlay", f"this node cannot run tasks on overlay networks: {reason}", remedy)
     elif reason:

@@ -98,6 +98,7 @@ class _Run:
             "id": self.id,
             "title": self.request.title,
             "command": self.request.command_line,
+            "arguments": self.request.arguments,
             "subjects": self.request.subjects,
             "by": self.caller.name,
             "state": self.state,

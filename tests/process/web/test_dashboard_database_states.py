@@ -41,7 +41,14 @@ SHOP = DatabaseStatus(
     connections=0,
     connections_max=200,
 )
-RUNNING = {"id": "a", "title": "Create shop", "command": "swarmctl db create shop", "subjects": ["shop"], "by": ""}
+RUNNING = {
+    "id": "a",
+    "title": "Create shop",
+    "command": "swarmctl db create shop",
+    "arguments": ["db", "create", "shop"],
+    "subjects": ["shop"],
+    "by": "",
+}
 
 
 def test_unreported_state_and_outcome_become_unknown(browser: Browser, tmp_path: Path) -> None:

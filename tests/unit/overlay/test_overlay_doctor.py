@@ -41,10 +41,12 @@ table inet harmless {
 
 
 def test_doctor_reports_missing_overlay_requirement_with_suggested_fix() -> None:
-    found = next(check_overlay_support("overlay networks need the commands nft: install nftables"))
+    found = next(check_overlay_support("overlay networks need the commands nft", "install nftables"))
     assert (found.level, found.remedy) == (FindingSeverity.WARNING, "install nftables")
-    assert next(check_overlay_support("overlay networks need a node that runs as root")).level is FindingSeverity.FINE
-    assert next(check_overlay_support("")).level is FindingSeverity.FINE
+    assert (
+        next(check_overlay_support("overlay networks need a node that runs as root", "")).level is FindingSeverity.FINE
+    )
+    assert next(check_overlay_support("", "")).level is FindingSeverity.FINE
 
 
 def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:

@@ -52,7 +52,6 @@ the leader's other work.
 _SPEC_BYTES_MIN = 10_000
 _MOUNT_COST = 100
 """The cost of comparing a spec with one mount of another service."""
-_TWO_WRITERS = "start-first lets two tasks write to"
 _VolumeIndex = dict[tuple[str, str], LocalVolume]
 TOO_LARGE = "the volumes of some services were not checked, because the services are too large or too many"
 
@@ -79,16 +78,17 @@ def collect_volume_warnings(
         if work > WORK_MAX:
             return (*notices, TOO_LARGE)
         notices |= dict.fromkeys(list_sharing_warnings(spec, None if service is None else service.spec, others))
-        changes = dict.fromkeys(_changed_data_notices(spec, None if service is None else service.spec, gone))
+        changes = dict(_changed_data_notices(spec, None if service is None else service.spec, gone))
         if is_global(spec) or not is_pinning_enabled(view) or not any(find_local_volume_mounts(spec.task)):
-            notices |= changes
+            notices |= dict.fromkeys(changes)
             continue
-        known = set() if service is None else set(_collect_spec_warnings(view, service.spec, service))
-        if service is not None and not is_same_work(service.spec, spec):
-            known = {each for each in known if _TWO_WRITERS not in each}  # This update is what starts the second one.
+        known: set[str] = set()
+        if service is not None:  # An update that replaces the tasks is what starts a second writer, so it warns again.
+            is_same = is_same_work(service.spec, spec)
+            known = set(_collect_spec_warnings(view, service.spec, service, with_second_writer=is_same))
         notices |= {fact: None for fact in _collect_spec_warnings(view, spec, service) if fact not in known}
         empty = dict(_empty_volume_notices(view, spec, service, get_unused))
-        notices |= {each: None for each in changes if not any(f" to volume {name}," in each for name in empty)}
+        notices |= {each: None for each, volume in changes.items() if volume not in empty}
         notices |= dict.fromkeys(empty.values())
     return tuple(notices)
 
@@ -106,12 +106,14 @@ def _slots_to_check(spec: ServiceSpec) -> int:
 # -- notices about the effects of a service spec
 
 
-def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
+def _collect_spec_warnings(
+    view: StoreView, spec: ServiceSpec, service: Service | None, *, with_second_writer: bool = True
+) -> Iterator[str]:
     name, service_id = spec.annotations.name, "" if service is None else service.id
     auto_pinned = []
     for mounted in list_slot_volume_mounts(spec, service_id, 1):
         if is_volume_unpinned(view, spec, mounted):
-            yield from _unpinned_volume_warnings(view, spec, mounted)
+            yield from _unpinned_volume_warnings(view, spec, mounted, with_second_writer)
             continue
         if spec.update.order is UpdateOrder.START_FIRST and not is_job(spec):
             yield f"{name}: start-first acts as stop-first, because only one task at a time can write to {mounted.mount.source}"
@@ -134,14 +136,17 @@ def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service 
     yield from _unmet_constraint_notices(view, spec, service_id)
 
 
-def _unpinned_volume_warnings(view: StoreView, spec: ServiceSpec, mounted: DataMount) -> Iterator[str]:
+def _unpinned_volume_warnings(
+    view: StoreView, spec: ServiceSpec, mounted: DataMount, with_second_writer: bool
+) -> Iterator[str]:
     """Yield warnings for a volume that is unpinned because of the service's settings, not by the user's choice."""
     if get_volume_pin_setting(spec, mounted) is not None:
         return
     name, volume, pinned = spec.annotations.name, mounted.mount.source, view.find_pinned_volume(mounted.key)
     if max_concurrent_tasks(spec) == 1 or mounted.is_slots_own:
         unpinned = "" if pinned else ", and tasks are not pinned to it"
-        yield f"{name}: {_TWO_WRITERS} {volume} concurrently{unpinned}: use stop-first for a database"
+        if with_second_writer:
+            yield f"{name}: start-first lets two tasks write to {volume} concurrently{unpinned}: use stop-first for a database"
     elif pinned is not None and (is_job(spec) or not pinned.slot):
         yield f"all tasks of {name} use the same copy of {volume} concurrently, which corrupts a database"
     elif pinned is not None:
@@ -213,8 +218,13 @@ def _empty_volume_notices(
             )
 
 
-def _changed_data_notices(spec: ServiceSpec, before: ServiceSpec | None, gone: Iterable[ServiceSpec]) -> Iterator[str]:
-    """Yield a warning if a mount has other data than before, or than in a removed service that a new one may replace."""
+def _changed_data_notices(
+    spec: ServiceSpec, before: ServiceSpec | None, gone: Iterable[ServiceSpec]
+) -> Iterator[tuple[str, str]]:
+    """Yield a warning if a mount has other data than before, or than in a removed service that a new one may replace.
+
+    Each warning is paired with the name of the whole volume or directory that the service switches to, if any.
+    """
     name, written, files = spec.annotations.name, map_written_data(spec), locate_database(spec)
     for old in gone if before is None else (before,):
         previous, old_files = map_written_data(old), locate_database(old)
@@ -226,10 +236,13 @@ def _changed_data_notices(spec: ServiceSpec, before: ServiceSpec | None, gone: I
             if (replaced := by_target.get(mount.target, data)) == data or is_other_slots:
                 continue
             if before is not None:
-                yield f"{name} switches from {replaced} to {data}, and no data is copied"
+                yield (
+                    f"{name} switches from {replaced} to {data}, and no data is copied",
+                    "" if data.subpath else data.name,
+                )
             elif replaced not in written:
                 owner = old.annotations.name
-                yield f"warning: {name} starts on {data}, and gets none of the data that {owner} has in {replaced}"
+                yield f"warning: {name} starts on {data}, and gets none of the data that {owner} has in {replaced}", ""
 
 
 def _previous_volume_at_target(view: StoreView, mounted: DataMount, service: Service) -> LocalVolume | None:

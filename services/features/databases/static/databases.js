@@ -127,7 +127,7 @@ const databaseRow = (item, now) =>
 function operations(list, now) {
   const databases = listDatabases();
   const box = (each) => {
-    const isRestored = each.state === "succeeded" && each.command.startsWith("swarmctl db restore "),
+    const isRestored = each.state === "succeeded" && each.arguments[1] === "restore",
       copy = isRestored && databases.find(({ name }) => name === each.subjects[0]);
     return operationBox(each, now, copy && promoteButton(copy));
   };

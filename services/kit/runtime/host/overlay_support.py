@@ -20,21 +20,27 @@ def overlay_namespace_path(node_id: str) -> str:
 
 
 def missing_overlay_requirement() -> str:
-    """Describe the overlay network requirement that this node doesn't meet and how to fix it, or return an empty
-    string.
-    """
+    """Describe the requirement that this node doesn't meet and how to fix it, or return an empty string."""
+    return ": ".join(filter(None, diagnose_overlay_support()))
+
+
+def diagnose_overlay_support() -> tuple[str, str]:
+    """Return the requirement that this node doesn't meet, and its remedy. Either can be empty."""
     if os.geteuid() != 0:
-        return "overlay networks need a node that runs as root"
+        return "overlay networks need a node that runs as root", ""
     if missing_capabilities := find_missing_capabilities(NETWORKS):
         flags = " ".join(f"--cap-add {name}" for name in missing_capabilities)
-        return f"overlay networks need more capabilities: in a container, add {flags}"
+        return "overlay networks need more capabilities", f"in a container, add {flags}"
     missing = [program for program in _PACKAGES if find_command_path(program) is None]
     if missing:
         packages = ", ".join(_PACKAGES[program] for program in missing)
-        return f"overlay networks need the commands {', '.join(missing)}: install {packages}"
+        return f"overlay networks need the commands {', '.join(missing)}", f"install {packages}"
     if not _has_wireguard() and not (find_command_path("wireguard-go") and Path("/dev/net/tun").exists()):
-        return "overlay networks need WireGuard: use a kernel that supports it, or the package wireguard-go and /dev/net/tun"
-    return ""
+        return (
+            "overlay networks need WireGuard",
+            "use a kernel that supports it, or the package wireguard-go and /dev/net/tun",
+        )
+    return "", ""
 
 
 @cache
