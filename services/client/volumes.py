@@ -17,6 +17,7 @@ from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.legacy_text import with_pin_option
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
@@ -84,8 +85,7 @@ class Volumes:
             return ()
         request = volumes.VolumeNoticesRequest(specs=concerned, removed=removed)
         reply = await self._connection.call(volumes.VOLUME_NOTICES, request)
-        # Managers of 0.2.0 use the old option name in their warnings.
-        return tuple(notice.replace("volume-keep=", "volume-pin=") for notice in reply.notices)
+        return tuple(map(with_pin_option, reply.notices))
 
     async def problems(self, *, stale: bool = False) -> tuple[volumes.VolumeProblem, ...]:
         """Return the volume problems, with the affected tasks and the remedies."""

@@ -18,10 +18,9 @@ from swarmbus.agent.core.driver_results import Exit
 from swarmbus.dispatcher.core.brokers.exec import describe_exec_action
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import RunCommand
-from swarmbus.kit.messages.redaction import _redact_exec_command
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import parse_task_error
+from swarmbus.kit.model.status.legacy_text import parse_task_error, redact_exec_command
 from swarmbus.kit.model.status.reasons import describe_reason
 from swarmbus.web.core import errors as docker_errors
 
@@ -31,10 +30,10 @@ FINDINGS = "dispatcher/core/health/services.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {
-    "^exec: runs $": ["kit/messages/redaction.py"],
+    "^exec: runs $": ["kit/model/status/legacy_text.py"],
     "^ in stacks$": ["kit/model/security/users.py"],
     "^(withheld)$": ["kit/model/security/secret_fingerprints.py"],
-    "volume-keep=": ["dispatcher/core/local_volumes/warnings.py", "client/volumes.py"],
+    "volume-keep=": ["dispatcher/core/local_volumes/warnings.py", "kit/model/status/legacy_text.py"],
     "^rejected: no room$": ["kit/model/objects.py"],
     "^pending task scheduling$": ["dispatcher/core/tasks/lifecycle.py"],
     "no room for {} MB more": ["addons/images/store.py"],
@@ -45,7 +44,8 @@ FROZEN = {
     ],
     "^pulling {}": ["agent/drivers/docker/pull_progress.py"],
     "^getting {}": ["agent/drivers/process/app_cache.py"],
-    " preparing: (pulling|getting) ": ["cli/formatting/progress.py"],
+    "^pulling $": ["kit/model/status/legacy_text.py"],
+    "^getting $": ["kit/model/status/legacy_text.py"],
     "^task {}$": [TASK_FINDINGS],
     "^service {}$": [FINDINGS, "dispatcher/core/health/certificates.py"],
     "^nothing: $": ["kit/model/status/legacy_text.py"],
@@ -91,7 +91,7 @@ def test_message_strings_parsed_by_other_code_are_unchanged(text: str, path: str
 def test_exec_command_is_hidden_from_viewers() -> None:
     cause = describe_exec_action(RunCommand(argv=("mysql", "--password=secret")))
     assert cause == "exec: runs mysql --password=secret"
-    assert _redact_exec_command(cause) == "exec: runs a command"
+    assert redact_exec_command(cause) == "exec: runs a command"
 
 
 def test_task_status_messages_are_recognized() -> None:

@@ -10,7 +10,7 @@ from swarmbus.kit.model.cluster_specs import OrchestrationConfig, SchedulingConf
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, Service, TokenLimits
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
-from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.syntax.time_format import format_duration, format_timestamp
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas

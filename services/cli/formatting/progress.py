@@ -11,7 +11,6 @@ Pure rendering in ``render_progress_frame`` and ``render_as_plain_text``; ``Prog
 
 from __future__ import annotations
 
-import re
 import textwrap
 from functools import partial
 from typing import Protocol
@@ -20,7 +19,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput, TextStyle, colorize, has_color, replace_control_chars
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.legacy_text import format_status_message, is_download_note, strip_download_size
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 
 MAX_DISPLAYED_SLOTS = 20
@@ -36,9 +35,6 @@ BAR = (
     TaskState.RUNNING,
 )
 BAR_STEP = "━━"
-_DOWNLOADING = re.compile(" preparing: (pulling|getting) ")
-_STATE = re.compile(r" \w+:")
-_NUMBER = re.compile(r"\d+(\.\d+)?")
 
 
 class ProgressDisplay(Protocol):
@@ -71,15 +67,15 @@ class PlainTextDisplay:
         if overall != self._last:
             self._output.print_to_stderr(f"{progress.name}: {overall}")
             self._last = overall
-        for line in format_slot_reasons(progress):
+        for tasks, state, reason in _group_slots(progress):
             # Print each reason only once. Compare lines without the task state, because a retry repeats the same
             # failure in new states. For downloads, also ignore numbers, because the size changes every second.
-            key = _NUMBER.sub("", line) if _DOWNLOADING.search(line) else line
-            key = _STATE.sub(":", key, count=1)
+            is_download = state is TaskState.PREPARING and is_download_note(reason)
+            key = strip_download_size(f"{tasks}: {reason}") if is_download else f"{tasks}: {reason}"
             if key not in self._printed:
                 self._printed.add(key)
-                self._output.print_to_stderr(f"{progress.name}: {line}")
-                self._is_job_preparing = progress.job and _DOWNLOADING.search(line) is not None
+                self._output.print_to_stderr(f"{progress.name}: {tasks} {state.name.lower()}: {reason}")
+                self._is_job_preparing = progress.job and is_download
         # Print "running" when a job's task starts after a download. The job's task counts don't change at that point,
         # so the last line printed would otherwise still show the download.
         if self._is_job_preparing and any(slot.state is TaskState.RUNNING for slot in progress.slots):
@@ -126,12 +122,17 @@ def format_overall_progress(progress: Progress) -> str:
 
 
 def format_slot_reasons(progress: Progress) -> list[str]:
-    slots_by_reason: dict[tuple[str, str], list[str]] = {}
+    return [f"{tasks} {state.name.lower()}: {reason}" for tasks, state, reason in _group_slots(progress)]
+
+
+def _group_slots(progress: Progress) -> list[tuple[str, TaskState, str]]:
+    """Return a label, the state, and the reason for each group of slots that share a state and a reason."""
+    slots_by_reason: dict[tuple[TaskState, str], list[str]] = {}
     for slot in progress.slots:
         if slot.reason:
-            slots_by_reason.setdefault((slot.state.name.lower(), slot.reason), []).append(_format_slot_label(slot))
+            slots_by_reason.setdefault((slot.state, slot.reason), []).append(_format_slot_label(slot))
     return [
-        f"{f'task {labels[0]}' if len(labels) == 1 else f'{len(labels)} tasks'} {state}: {reason}"
+        (f"task {labels[0]}" if len(labels) == 1 else f"{len(labels)} tasks", state, reason)
         for (state, reason), labels in slots_by_reason.items()
     ]
 

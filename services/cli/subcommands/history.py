@@ -15,7 +15,7 @@ from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import NodeId, format_actor
 from swarmbus.kit.model.objects import Object
-from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.status.short_references import SHORT_ID, shorten_references
 from swarmbus.kit.model.syntax.flatten import flatten_json
 from swarmbus.kit.model.syntax.image_names import format_image

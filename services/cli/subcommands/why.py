@@ -14,8 +14,8 @@ from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_no_t
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.issues import order_by_cause
+from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.syntax.time_format import format_age
 
 

@@ -30,6 +30,7 @@ from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, Dependency, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.status.legacy_text import parse_actor_user
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
@@ -388,7 +389,7 @@ def check_is_latest(number: int | None, history: Sequence[Release]) -> None:
 
 
 def describe_lost_access(release: Release) -> str:
-    return f"{release.by.partition(' on ')[0]} was removed, or their credential expired"
+    return f"{parse_actor_user(release.by)} was removed, or their credential expired"
 
 
 def is_same_deployment(deployed: ServiceSpec, current: ServiceSpec) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from typing import Final
 
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -60,35 +59,6 @@ RESTORE_TEST_LABEL: Final = "swarmbus.drilled"
 """Label on a backup job with the time and result of its last restore test."""
 REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
-_INCONSISTENT: Final = "the snapshot is not consistent"
-_DUMP: Final = re.compile(r", but it also has a dump in the file '(.+)'(?: \(for ([\w ]+)\))?")
-
-
-def format_inconsistency(databases: str, dump: str = "", tools: Sequence[str] = ()) -> str:
-    """Return a task's warning or error about a snapshot of live database files.
-
-    The text is stored in the task's status, because managers of 0.3.0 can't store a field for it. The functions
-    below read it.
-    """
-    text = f"{_INCONSISTENT}: it has the files of {databases}, which can be corrupt after a restore"
-    readers = f" (for {' and '.join(tools)})" if tools else ""
-    return f"{text}, but it also has a dump in the file {dump!r}{readers}" if dump else text
-
-
-def reports_inconsistency(message: str) -> bool:
-    return message.startswith(_INCONSISTENT)
-
-
-def parse_dump_path(message: str) -> str:
-    """Return the path inside the volume of the dump that a task's message names, or an empty string."""
-    found = _DUMP.search(message) if reports_inconsistency(message) else None
-    return found[1] if found else ""
-
-
-def parse_dump_tools(message: str) -> list[str]:
-    """Return the programs that read the dump in a task's message: a decompressor, a database client, or both."""
-    found = _DUMP.search(message)
-    return found[2].split(" and ") if found and found[2] else []
 
 
 def format_consistency_remedy(volume: str) -> Remedy:

@@ -34,12 +34,13 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.flow_control import Inbox
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import SharedConnection
-from swarmbus.kit.errors import NO_DETAILS, Details, PermissionDenied, SwarmError, Unavailable, with_maybe_executed
+from swarmbus.kit.errors import NO_DETAILS, Details, SwarmError, Unavailable, with_maybe_executed
 from swarmbus.kit.messages.method import USER, Owner
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.status.legacy_text import is_denied_to_role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 
@@ -399,7 +400,7 @@ class _RequestState:
 
     async def prepare_retry_or_raise(self, error: SwarmError) -> None:
         """Prepare the next attempt, or raise the error for the caller."""
-        if isinstance(error, PermissionDenied) and error.message.endswith(f" to a {USER}"):
+        if is_denied_to_role(error, USER):
             raise Unavailable(
                 "the leader runs an earlier version: connect to a manager of that version, or finish the upgrade",
                 Details(maybe_executed=self._maybe_executed, leader_addr=self._leader.addr if self._leader else ""),

@@ -37,6 +37,7 @@ from swarmbus.kit.model.security.system_secrets import has_system_label
 from swarmbus.kit.model.security.users import KIND, UserRole
 from swarmbus.kit.model.specs import SecretSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.status.legacy_text import redact_exec_command
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
@@ -44,10 +45,6 @@ from swarmbus.kit.state.tables import Table, decode_object, encode_object
 ValueT = TypeVar("ValueT")
 _RECORD_MODULE = re.compile(r"swarmbus\.(kit\.model\.|features\.\w+\.(?!messages\b))")
 """Matches the modules whose types can have sensitive fields: the model, and all of a feature except its messages."""
-_EXEC_CAUSE_PREFIX = "exec: runs "
-"""The prefix of an event cause that contains a command. See the dispatcher's ``describe_exec_action``."""
-
-
 SENSITIVE_FIELDS = frozenset(
     {
         "env", "command", "test", "args", "options", "driver_options", "volume_driver_options", "mount_flags",
@@ -104,11 +101,7 @@ def _redact_labels(labels: dict[str, str]) -> dict[str, str]:
     return redacted
 
 
-def _redact_exec_command(cause: str) -> str:
-    return f"{_EXEC_CAUSE_PREFIX}a command" if cause.startswith(_EXEC_CAUSE_PREFIX) else cause
-
-
-_CAUSE: Mapping[str, Callable[[Any], object]] = {"cause": _redact_exec_command}
+_CAUSE: Mapping[str, Callable[[Any], object]] = {"cause": redact_exec_command}
 _VALUES: Mapping[str, Callable[[Any], object]] = {
     **{name: partial(redact_field, name) for name in SENSITIVE_FIELDS},
     "labels": _redact_labels,

@@ -1,7 +1,7 @@
 """Defines retained objects, which hold data and have a lifecycle of their own.
 
 A retained service, secret, config, or network can have a stack's label, so that the stack's users and quota apply, but
-it isn't part of the stack's releases. The label's value is the command that removes the object.
+it isn't part of the stack's releases. The label's value names the owner whose removal removes the object.
 
 Invariants:
 
@@ -14,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -22,12 +21,12 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.status.legacy_text import parse_retained_label
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack
 
 RETAINED_LABEL: Final = "swarmbus.retained"
-"""The label of a retained object. Its value is the command that removes the object."""
-_REMOVAL_COMMAND: Final = re.compile(r"swarmctl [a-z-]{1,30} rm (?P<name>[A-Za-z0-9][A-Za-z0-9_.-]*)")
+"""The label of a retained object. ``legacy_text.format_retained_label`` returns its value."""
 
 
 def is_retained(annotations: Annotations) -> bool:
@@ -45,9 +44,9 @@ def format_removal_hint(noun: str, annotations: Annotations) -> str:
 
     Only a command that removes this object's owner is shown, so that an operator can't suggest another one to an admin.
     """
-    command = annotations.labels[RETAINED_LABEL]
-    if (found := _REMOVAL_COMMAND.fullmatch(command)) and annotations.name.startswith(found["name"]):
-        return f"run `{command}`"
+    owner_type, owner = parse_retained_label(annotations.labels[RETAINED_LABEL])
+    if owner and annotations.name.startswith(owner):
+        return f"run `swarmctl {owner_type} rm {owner}`"
     if noun == "service":
         return f"first run `swarmctl service update --label-rm {RETAINED_LABEL} {annotations.name}`"
     return f"run `swarmctl {noun} rm {annotations.name}`"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 from swarmbus.kit import errors
+from swarmbus.kit.model.status.legacy_text import parse_dependents, to_docker_wording
 from swarmbus.spec.json import BadRequest
 
 
@@ -44,11 +44,6 @@ _STATUS: tuple[tuple[type[errors.SwarmError], int, str], ...] = (
     (errors.Unimplemented, 501, ""),
 )
 OUT_OF_SEQUENCE = "update out of sequence"
-_DOCKERS_TEXTS = (
-    (re.compile(r"\bport (\d+)/\w+ is already published by service"), r"port '\1' is already in use by service"),
-    (re.compile(r"\bnetwork '([^']+)' is used by:"), r"network \1 is in use by service"),
-)
-"""Maps swarmbus wording to the Docker wording that clients search for in messages."""
 
 
 def to_http_error(error: errors.SwarmError) -> tuple[int, str]:
@@ -58,9 +53,7 @@ def to_http_error(error: errors.SwarmError) -> tuple[int, str]:
     """
     for kind, status, code in _STATUS:
         if isinstance(error, kind):
-            text = OUT_OF_SEQUENCE if kind is errors.Conflict else str(error)
-            for ours, dockers in _DOCKERS_TEXTS:
-                text = ours.sub(dockers, text)
+            text = OUT_OF_SEQUENCE if kind is errors.Conflict else to_docker_wording(str(error))
             return status, f"rpc error: code = {code} desc = {text}" if code else text
     return 500, f"rpc error: code = Internal desc = {error}"
 
@@ -99,11 +92,8 @@ def make_name_conflict_error(noun: str, name: str) -> errors.AlreadyExists:
 
 
 def make_in_use_error(noun: str, name: str, error: errors.InvalidArgument) -> errors.InvalidArgument:
-    """Return Docker's error for an object that services still use.
-
-    The service names are parsed from the reason of ``error``, which has the form ``… is used by services a, b``.
-    """
-    kind, _, users = error.problems[0].reason.rpartition(" by ")[2].partition(" ") if error.problems else ("", "", "")
+    """Return Docker's error for an object that services still use."""
+    kind, users = parse_dependents(error)
     return errors.InvalidArgument(f"{noun} '{name}' is in use by the following {kind}: {users}") if users else error
 
 

@@ -96,9 +96,6 @@ export function tasks(list, now, isOnNode) {
 
 // -- Diagnostics: findings, last log lines, and remedies
 
-const ID_SUFFIX = /\.[a-z0-9]{25}\b/g,
-  KIND_PREFIX = /(?<=^|, )(task|service) /g;
-
 const reason = (subject, text, remedy, isEffect) =>
   el(
     "li",
@@ -107,9 +104,9 @@ const reason = (subject, text, remedy, isEffect) =>
     remedy && el("p", { class: "remedy" }, "Suggested fix: ", withInlineCode(remedy)),
   );
 
-function finding({ about, waits_for: cause, outcome, mend: remedy }) {
-  const verb = about.endsWith("others") ? "are waiting" : "is waiting";
-  return reason(about.replace(ID_SUFFIX, "").replace(KIND_PREFIX, ""), outcome || `${verb} for ${cause}`, remedy);
+function finding({ subject, is_group: isGroup, waits_for: cause, outcome, mend: remedy }) {
+  const verb = isGroup ? "are waiting" : "is waiting";
+  return reason(subject, outcome || `${verb} for ${cause}`, remedy);
 }
 
 const readDiagnosis = (item, taskVersion) =>

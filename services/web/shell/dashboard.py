@@ -15,7 +15,7 @@ from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.legacy_text import format_status_message, is_task_group, shorten_finding_subject
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import BadRequest, Json, read_object_strictly
@@ -112,6 +112,8 @@ class DashboardHandlers:
         findings = [
             {
                 "about": each.about,
+                "subject": shorten_finding_subject(each.about),
+                "is_group": is_task_group(each.about),
                 "state": each.state,
                 "waits_for": format_status_message(each.waits_for),
                 "mend": each.remedy,

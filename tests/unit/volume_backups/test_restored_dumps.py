@@ -12,13 +12,14 @@ import pytest
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.programs import restic, restoring
-from swarmbus.features.volume_backups.records import HAS_FILES, format_inconsistency
+from swarmbus.features.volume_backups.records import HAS_FILES
 from swarmbus.features.volume_backups.workflows import jobs, restore, restore_tests
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.operations.context import Context
 from tests.support.paths import ROOT

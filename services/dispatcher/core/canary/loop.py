@@ -42,6 +42,7 @@ from swarmbus.kit.model.status.legacy_text import (
     INCONCLUSIVE,
     format_update_failure,
     get_update_reason,
+    strip_numbers_from_message,
     with_update_reason,
 )
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
@@ -318,7 +319,7 @@ def _describe_wait(step: CanaryStep, observation: CanaryObservation) -> str:
 def _has_status_changed(old: Service, new: Service) -> bool:
     """Return whether a new status is worth a store write. The node counts in a scheduler's message aren't."""
     before, after = (
-        None if status is None else (status.canary, rolling_update.strip_numbers_from_message(status.message))
+        None if status is None else (status.canary, strip_numbers_from_message(status.message))
         for status in (old.update_status, new.update_status)
     )
     return before != after

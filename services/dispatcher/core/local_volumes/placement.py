@@ -10,14 +10,12 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     get_slot_key,
     is_node_up,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    BACKED_UP_REASON_SUFFIX,
-    find_predecessor,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import find_predecessor
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.status.legacy_text import was_stopped_for_backup
 from swarmbus.kit.model.value import Value
 
 
@@ -71,4 +69,4 @@ def is_backup_on_paused_node(view: PlannerView, task: Task) -> bool:
     if template is not None and template.task.copies is not None:
         return template.task.copies.is_backup
     last = find_predecessor(view.get_slot_tasks(task.service_id, get_slot_key(task)), task)
-    return last is not None and last.node_id == node.id and last.reason.endswith(BACKED_UP_REASON_SUFFIX)
+    return last is not None and last.node_id == node.id and was_stopped_for_backup(last)

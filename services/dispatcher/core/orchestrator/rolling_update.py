@@ -18,7 +18,6 @@ accept the replacement, the task keeps running, and the update status gives the 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from functools import cache, partial
 
@@ -77,7 +76,7 @@ from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.rollback_data import describe_data_change
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason, with_update_reason
+from swarmbus.kit.model.status.legacy_text import get_update_reason, strip_numbers_from_message, with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.storage.volumes import AccessSharing
 from swarmbus.kit.model.workloads.canary import is_update_held
@@ -94,7 +93,6 @@ SCHEDULER_YIELD_S = 0.05
 """How long an update waits for other pending tasks to be scheduled first."""
 STARTED_SLOTS_MAX = 250
 """The maximum number of slots whose update starts in one run of the loop. Starting them blocks all other work."""
-_NUMBER = re.compile(r"\d+")
 
 
 class RollingUpdateLoop:
@@ -337,14 +335,6 @@ def _starts_first_in_slot(view: PlannerView, service: Service, slot: SlotKey) ->
 def _get_pinned_node_or_slot(view: PlannerView, service: Service, slot: SlotKey) -> SlotKey:
     """Return the node that a slot's new task is pinned to, or the slot if it isn't pinned."""
     return find_pinned_node(view, service, slot) or slot
-
-
-def strip_numbers_from_message(message: str) -> str:
-    """Return a status message without its numbers, for comparison.
-
-    The node counts in a message change whenever a node fills up, and that change alone isn't worth a store write.
-    """
-    return _NUMBER.sub("", message)
 
 
 def _may_have_been_skipped(view: PlannerView, task: Task) -> bool:

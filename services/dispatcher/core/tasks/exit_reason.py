@@ -6,7 +6,7 @@ The phrase appears in the status of failed updates, in ``swarmctl why``, and in 
 from __future__ import annotations
 
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.legacy_text import get_status_reason, has_exit_code
 from swarmbus.kit.model.status.reasons import describe_reason
 from swarmbus.kit.state.view import StoreView
 
@@ -15,7 +15,7 @@ def describe_exit(task: Task) -> str:
     """Return the exit code or a more informative error, or an empty string if neither is known."""
     status = task.status
     text = describe_reason(get_status_reason(status)) if status.error else ""
-    if status.exit_code and "exit code" not in text:
+    if status.exit_code and not has_exit_code(text):
         return f"exit code {status.exit_code}" + (f" ({text})" if text else "")
     return text
 

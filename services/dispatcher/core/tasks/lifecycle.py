@@ -41,8 +41,6 @@ CANARY_ENDED_REASON = "canary ended"
 """The shutdown reason of a canary task that wasn't promoted."""
 DRAINED_REASON = "node was drained"
 """The shutdown reason of a task that kept running on a drained node while its replacement started."""
-BACKED_UP_REASON_SUFFIX = " is being backed up"
-"""The end of the shutdown reason of a task that a backup stopped."""
 STAGED: Final = TaskState.PREPARING
 """The desired state of a staged task, which an update prepares while the task that it replaces keeps running.
 

@@ -57,6 +57,7 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, FailureAction, MountType
+from swarmbus.kit.model.status.legacy_text import format_retained_label
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_base_name
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.model.validation.validate import FILE_NAME_LENGTH_MAX
@@ -149,7 +150,7 @@ def find_name_problems(name: str, stack: str) -> Iterator[Problem]:
 def build_annotations(database: Database, name: str) -> specs.Annotations:
     """Return the name and labels of one of a database's objects."""
     # Without the second label, pruning or rolling back a preview would remove its database.
-    labels = {MEMBER_LABEL: database.name, RETAINED_LABEL: f"swarmctl db rm {database.name}"}
+    labels = {MEMBER_LABEL: database.name, RETAINED_LABEL: format_retained_label("db", database.name)}
     if database.stack:
         labels[STACK_LABEL] = database.stack
     if database.is_preview:

@@ -17,13 +17,14 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.local_volumes import format_size_or_dash
 from swarmbus.features.volume_backups.cli import job_commands
 from swarmbus.features.volume_backups.core.snapshot_selection import AT_HELP
-from swarmbus.features.volume_backups.records import format_consistency_remedy, reports_inconsistency
+from swarmbus.features.volume_backups.records import format_consistency_remedy
 from swarmbus.features.volume_backups.spec.destinations import HINT
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import JobStatus
 from swarmbus.kit.model.specs import ReplicatedJob
+from swarmbus.kit.model.status.legacy_text import reports_inconsistency
 from swarmbus.kit.model.syntax.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.spec.error_collector import ErrorCollector
 

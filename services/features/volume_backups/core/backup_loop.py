@@ -19,19 +19,14 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.affinity import iter_local_volume_mounts
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    BACKED_UP_REASON_SUFFIX,
-    NewId,
-    is_job,
-    is_task_active,
-    with_desired_state,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job, is_task_active, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
 from swarmbus.features.volume_backups.system_tasks import Backup, is_same_repository
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.states import Availability, TaskState
+from swarmbus.kit.model.status.legacy_text import format_backup_reason
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -83,7 +78,7 @@ class VolumeBackupLoop:
         self, view: PlannerView, copier: Task, volume: VolumeKey, now: float
     ) -> Iterator[AtomicWriteStep]:
         assert copier.node_id is not None, "a starting task has a node"
-        reason = f"volume {volume.name}{BACKED_UP_REASON_SUFFIX}"
+        reason = format_backup_reason(volume.name)
         for task in view.tasks_of_node(copier.node_id).values():
             service = view.services.get(task.service_id)
             if service is None or not _writes_to_volume(view, task, volume) or is_job(service.spec):

@@ -32,7 +32,6 @@ from swarmbus.features.volume_backups.records import (
     RESTORE_TEST_LABEL,
     UNREACHABLE_EXIT_CODE,
     format_consistency_remedy,
-    reports_inconsistency,
 )
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.errors import FailedPrecondition, NotFound
@@ -51,7 +50,7 @@ from swarmbus.kit.messages.volumes import (
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import parse_restore_test_failure
+from swarmbus.kit.model.status.legacy_text import parse_restore_test_failure, reports_inconsistency
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names

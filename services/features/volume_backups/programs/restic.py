@@ -52,6 +52,7 @@ from swarmbus.features.volume_backups.spec.destinations import (
 )
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
+from swarmbus.kit.model.status.legacy_text import format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.runtime.clock import SystemClock
@@ -428,7 +429,7 @@ def _check_databases(directory: Path, read_since: float, copied_since: float) ->
     is_in_use = not _task_file_path(volume_copies.UNUSED_FILE).exists()
     databases = find_databases(directory, lambda status: status.st_ctime >= read_since, is_in_use=is_in_use)
     if live := [each for each in databases if each.is_live and not each.has_copy_since(copied_since)]:
-        yield records.format_inconsistency(describe_databases(live, directory))
+        yield format_inconsistency(describe_databases(live, directory))
 
 
 def _check_and_prune_repository(

@@ -25,8 +25,6 @@ from swarmbus.features.volume_backups.records import (
     HAS_DUMP,
     HAS_FILES,
     PREFERS_DUMP,
-    parse_dump_path,
-    reports_inconsistency,
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE
@@ -43,6 +41,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
+from swarmbus.kit.model.status.legacy_text import parse_dump_path, reports_inconsistency
 from swarmbus.kit.model.status.volume_availability import Nodes, get_node_display_name, get_volume_node_name
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import (

@@ -21,7 +21,7 @@ from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, UpdateState
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
-from swarmbus.kit.model.status.legacy_text import FINAL_PREFIX, parse_finding_task_name
+from swarmbus.kit.model.status.legacy_text import FINAL_PREFIX, parse_finding_task_name, parse_outcome, without_subject
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
@@ -173,13 +173,12 @@ class Issue(Value, frozen=True, kw_only=True):
     @property
     def short_text(self) -> str:
         """The text for a view that shows the object's name next to it."""
-        prefixes = (f"{noun} {self.name}{colon} " for noun in ("service", "node") for colon in ("", ":"))
-        return self.text.removeprefix(next(filter(self.text.startswith, prefixes), ""))
+        return without_subject(self.text, self.name)
 
     @property
     def detail(self) -> str:
         """The outcome, or the condition that the object is waiting for."""
-        return self.waits_for.removeprefix(FINAL_PREFIX) if self.is_final else self.waits_for
+        return parse_outcome(self.waits_for) if self.is_final else self.waits_for
 
     @property
     def task_name(self) -> str:

@@ -1,4 +1,4 @@
-"""Converts between typed reasons and the status text that is stored. No other module parses that text.
+"""Parses and formats the text that earlier releases store or send in place of fields. No other module parses that text.
 
 Managers of the previous release can't store the ``reason`` field of a status, so this release only reads the field.
 It writes reasons as text, which earlier releases parse too. ``tests/unit/kit/test_reasons.py`` pins that text.
@@ -9,6 +9,7 @@ Invariant: code that changes a status's text also clears its ``reason``, which w
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
@@ -16,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from swarmbus.kit.errors import ErrorReason, SwarmError
+from swarmbus.kit.errors import ErrorReason, PermissionDenied, SwarmError
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
@@ -151,6 +152,27 @@ def get_node_reason(status: NodeStatus) -> Reason:
     return NO_REASON if is_restart_over else reason
 
 
+def has_exit_code(error: str) -> bool:
+    """Return whether the description of a task's error states an exit code, which can be that of a health check."""
+    return "exit code" in error
+
+
+def strip_numbers_from_message(message: str) -> str:
+    """Return a status message without its numbers, for comparison.
+
+    The node counts in a message change whenever a node fills up, and that change alone isn't worth a store write.
+    """
+    return re.sub(r"\d+", "", message)
+
+
+def is_download_note(message: str) -> bool:
+    return message.startswith(("pulling ", "getting "))
+
+
+def strip_download_size(message: str) -> str:
+    return re.sub(r"\d+(\.\d+)?", "", message)
+
+
 # -- probe output
 
 _PROBE_OUTPUT = compile_lazily(r"(exit code (?:-?\d+|None)(?=: )|healthy: (?:HTTP \d{3}|received)(?= )).*", re.DOTALL)
@@ -235,7 +257,12 @@ def get_update_reason(status: UpdateStatus) -> UpdateReason:
     return reason
 
 
-# -- findings
+def is_about_canary(message: str) -> bool:
+    """Return whether an update's stored message reports a canary release."""
+    return "canary" in message
+
+
+# -- issues and findings
 
 FINAL_PREFIX: Final = "nothing: "
 """The start of a final finding's ``waits_for``, which earlier clients print after "waits for"."""
@@ -252,7 +279,115 @@ def parse_finding_task_name(about: str) -> str:
     return "" if found is None else found[1]
 
 
-# -- restore tests
+def parse_outcome(waits_for: str) -> str:
+    return waits_for.removeprefix(FINAL_PREFIX)
+
+
+def is_task_group(about: str) -> bool:
+    return about.endswith(" and others")
+
+
+def shorten_finding_subject(about: str) -> str:
+    """Return a finding's subject without task IDs and object types."""
+    return re.sub(r"\.[a-z0-9]{25}\b|(?:^|(?<=, ))(?:task|service) ", "", about)
+
+
+def without_subject(text: str, name: str) -> str:
+    """Return an issue's text without the service or node that it starts with."""
+    prefixes = (f"{noun} {name}{colon} " for noun in ("service", "node") for colon in ("", ":"))
+    return text.removeprefix(next(filter(text.startswith, prefixes), ""))
+
+
+# -- labels, events, and releases
+
+_EXEC_CAUSE_PREFIX = "exec: runs "
+"""The prefix of an event cause that contains a command. See the dispatcher's ``describe_exec_action``."""
+
+
+def redact_exec_command(cause: str) -> str:
+    return f"{_EXEC_CAUSE_PREFIX}a command" if cause.startswith(_EXEC_CAUSE_PREFIX) else cause
+
+
+def format_retained_label(owner_type: str, owner: str) -> str:
+    """Return the label value of a retained object. Release 0.4.0 requires the form of a command."""
+    return f"swarmctl {owner_type} rm {owner}"
+
+
+def parse_retained_label(value: str) -> tuple[str, str]:
+    """Return the type and name of a retained object's owner, or empty strings."""
+    found = re.fullmatch(r"swarmctl ([a-z-]{1,30}) rm ([A-Za-z0-9][A-Za-z0-9_.-]*)", value)
+    return ("", "") if found is None else (found[1], found[2])
+
+
+def parse_actor_user(actor: str) -> str:
+    return actor.partition(" on ")[0]
+
+
+def parse_release_files(source: str) -> str:
+    return source.partition(" at ")[0]
+
+
+_KNOWN_CAUSE = compile_lazily(
+    r"swarmctl (?:env set (?:\S+ (\w+)=)?|db )|(?<!&& swarmctl deploy )--setup|hint: database |driver is missing"
+    r"|exited with code 12[67]"
+)
+
+
+def has_known_release_cause(error: str, *, ignored_variable: str) -> bool:
+    """Return whether a release's stored error and hints name a cause, other than a hint to set ``ignored_variable``."""
+    return any(found[1] != ignored_variable for found in _KNOWN_CAUSE.finditer(error))
+
+
+def reports_application_failure(error: str) -> bool:
+    return re.search("returned 500|exited with code|the application uses Python", error) is not None
+
+
+# -- volumes and backups
+
+_BACKED_UP: Final = " is being backed up"
+_INCONSISTENT: Final = "the snapshot is not consistent"
+_DUMP: Final = compile_lazily(r", but it also has a dump in the file '(.+)'(?: \(for ([\w ]+)\))?")
+
+
+def format_inconsistency(databases: str, dump: str = "", tools: Sequence[str] = ()) -> str:
+    """Return a task's warning or error about a snapshot of live database files.
+
+    The text is stored in the task's status, because managers of 0.3.0 can't store a field for it. The functions
+    below read it.
+    """
+    text = f"{_INCONSISTENT}: it has the files of {databases}, which can be corrupt after a restore"
+    readers = f" (for {' and '.join(tools)})" if tools else ""
+    return f"{text}, but it also has a dump in the file {dump!r}{readers}" if dump else text
+
+
+def reports_inconsistency(message: str) -> bool:
+    return message.startswith(_INCONSISTENT)
+
+
+def parse_dump_path(message: str) -> str:
+    """Return the path inside the volume of the dump that a task's message names, or an empty string."""
+    found = _DUMP.search(message) if reports_inconsistency(message) else None
+    return found[1] if found else ""
+
+
+def parse_dump_tools(message: str) -> list[str]:
+    """Return the programs that read the dump in a task's message: a decompressor, a database client, or both."""
+    found = _DUMP.search(message)
+    return found[2].split(" and ") if found and found[2] else []
+
+
+def format_backup_reason(volume: str) -> str:
+    """Return the ``Task.reason`` of a task that stops for a backup."""
+    return f"volume {volume}{_BACKED_UP}"
+
+
+def was_stopped_for_backup(task: Task) -> bool:
+    return task.reason.endswith(_BACKED_UP)
+
+
+def with_pin_option(notice: str, no_pin: str = "volume-pin=no") -> str:
+    """Return a leader's notice, which has the option name of 0.2.0, with the caller's syntax for unpinning a volume."""
+    return notice.replace("volume-keep=", "volume-pin=").replace("volume-pin=no", no_pin)
 
 
 def parse_restore_test_failure(result: str) -> str:
@@ -274,3 +409,51 @@ def has_error_reason(error: SwarmError, reason: ErrorReason) -> bool:
     if error.details.reason:
         return error.details.reason == reason
     return _ERROR_MESSAGES[reason].match(error.message) is not None
+
+
+def is_denied_to_role(error: SwarmError, role: str) -> bool:
+    """Return whether a leader of an earlier release rejected a request because of the caller's role."""
+    return isinstance(error, PermissionDenied) and error.message.endswith(f" to a {role}")
+
+
+def parse_dependents(error: SwarmError) -> tuple[str, str]:
+    """Return the type and the names in a problem of the form ``is used by services a, b``, or empty strings."""
+    reason = next((each.reason for each in error.details.problems), "")
+    kind, _, names = reason.rpartition(" by ")[2].partition(" ")
+    return kind, names
+
+
+_DOCKERS_TEXTS = (
+    (compile_lazily(r"\bport (\d+)/\w+ is already published by service"), r"port '\1' is already in use by service"),
+    (compile_lazily(r"\bnetwork '([^']+)' is used by:"), r"network \1 is in use by service"),
+)
+"""Maps swarmbus wording to the Docker wording that clients search for in messages."""
+
+
+def to_docker_wording(message: str) -> str:
+    for ours, dockers in _DOCKERS_TEXTS:
+        message = ours.sub(dockers, message)
+    return message
+
+
+# -- display
+
+_REPLACEMENTS = {
+    "no node may run a new task beside the old ones, so slots stop before they start": (
+        "no node can run an additional task, so each old task stops before its replacement starts"
+    ),
+    "old tasks run on until a node takes a new one": "old tasks keep running until a new task can be scheduled",
+    "made room for service ": "preempted by service ",
+    "rejected: no room": "rejected: not enough disk space",
+    "two machines have the identity of this node": "two hosts are using this node's identity",
+}
+
+
+def format_status_message(text: str) -> str:
+    """Return the display form of a stored status message.
+
+    Never store or parse the result, or use it in API output.
+    """
+    for stored, displayed in _REPLACEMENTS.items():
+        text = text.replace(stored, displayed)
+    return text

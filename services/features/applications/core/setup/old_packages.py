@@ -7,26 +7,24 @@ from datetime import date, timedelta
 from typing import Final
 
 from swarmbus.features.applications.core.setup.model import format_env_command
+from swarmbus.kit.model.status.legacy_text import has_known_release_cause, reports_application_failure
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE, PYTHON_VERSION
 
 AGE_MIN: Final = timedelta(days=90)
 _DATE_MIN: Final = date(2019, 12, 1)
 """Earlier packages often fail on Python 3.8, the oldest available version. Django 3.0 followed a day later."""
-_SYMPTOM: Final = re.compile(r'returned 500|exited with code|the application uses Python|Traceback|File ".*", line')
+_SYMPTOM: Final = re.compile(r'Traceback|File ".*", line')
 _INCOMPATIBILITY: Final = re.compile(r"\b(?:Attribute|Import|ModuleNotFound|Type|Name|Config|Pydantic\w+)Error: ")
-_OTHER_CAUSE: Final = re.compile(
-    rf"swarmctl (?:env set (?!\S+ {PYTHON_VERSION}=)|db )|--setup|hint: database |driver is missing|no such table"
-    r"|exited with code 12[67]|SyntaxError: "
-)
+_OTHER_CAUSE: Final = re.compile("no such table|SyntaxError: ")
 
 
 def may_be_package_change(error: str, *, lacks_setup: bool) -> bool:
     """Return whether an error, with its hints, has no known cause that older packages would leave in place."""
-    if _OTHER_CAUSE.search(error):
+    if _OTHER_CAUSE.search(error) or has_known_release_cause(error, ignored_variable=PYTHON_VERSION):
         return False
     if lacks_setup:  # A missing variable is None, which causes some of the same exceptions.
         return bool(_INCOMPATIBILITY.search(error)) and "NoneType" not in error
-    return bool(_SYMPTOM.search(error) or _INCOMPATIBILITY.search(error))
+    return reports_application_failure(error) or bool(_SYMPTOM.search(error) or _INCOMPATIBILITY.search(error))
 
 
 def choose_package_date(listed: date | None, coded: date, current: str, today: date) -> date | None:

@@ -12,6 +12,7 @@ from swarmbus.features.releases.core.rollout.service import ServiceRelease
 from swarmbus.kit.convergence.verdicts import describe_interrupted_wait
 from swarmbus.kit.model.port_responses import PORT_HINT
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import is_about_canary
 from swarmbus.kit.model.status.progress import Progress, Stage
 
 UNRESPONSIVE_S: Final = 8.0
@@ -74,4 +75,4 @@ class ProgressQueue:
                 for slot in progress.slots
             )
             return replace(progress, message=PORT_HINT, slots=tuple(slots))
-        return progress if progress.ended or "canary" in progress.message else replace(progress, message="")
+        return progress if progress.ended or is_about_canary(progress.message) else replace(progress, message="")
