@@ -1,0 +1,70 @@
+"""Checks that only ``legacy_text.py`` depends on the wording of swarmbus's own messages. Other code uses fields."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.paths import ROOT
+
+_MESSAGE = r"(?:\b(?:message|reason|remedy|mend|hint|notice|warning|waits_for|about|why)\b|str\(error\))"
+_WORDING = r"""\(?(?:f?"[^"\n]*[a-zA-Z]{2}[^"\n]*"|\b_?[A-Z][A-Z_]+\b|/[^/\n]*[a-z]{2})"""
+_METHOD = r"\.(?:starts[wW]ith|ends[wW]ith|replace|r?partition|r?split|remove(?:pre|suf)fix|includes|match)\("
+_PARSING = re.compile(
+    rf"{_MESSAGE}{_METHOD}{_WORDING}"
+    rf"|{_WORDING} (?:not )?in (?:\w+\.)*{_MESSAGE}"
+    rf"|\.(?:search|match|fullmatch|findall|sub|exec|test)\((?:.*, )?(?:\w+\.)*{_MESSAGE}\)"
+    rf"""|(?:{_METHOD}|compile\w*\()\(?r?f?["/][`(]*(?:swarmctl |warning)"""
+)
+_CANDIDATE = re.compile(
+    r"[wW]ith\(|replace\(|partition\(|split\(|fix\(|includes|match|search|findall|sub\(|exec\(|test\(|compile|[\"A-Z] (?:not )?in "
+)
+
+OTHER_PROGRAMS = {
+    "agent/drivers/docker/devices.py",
+    "agent/drivers/docker/images.py",
+    "agent/drivers/docker/task.py",
+    "cli/doctor/sandbox.py",
+    "cli/framework/parser.py",
+    "features/databases/programs/member/plugin/safeguards.py",
+    "features/databases/workflows/remote_backup.py",
+    "features/swarm_migration/workflows/source.py",
+    "operations/packages/downloads.py",
+    "web/dashboard/api.js",
+}
+"""The files that read the messages of Docker, restic, argparse, and others."""
+NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
+"""The files in which ``message`` is a dictionary."""
+EXCEPTIONS = {
+    "features/applications/static/variables.js": "highlights the warnings in a command's output",
+    "features/releases/static/stack_preview.js": "highlights the warnings in a command's output",
+    "web/dashboard/operations.js": "highlights the warnings in a command's output",
+    "web/dashboard/views.js": "drops the verb of a node's issue",
+    "kit/model/objects.py": "has a public property, and legacy_text.py imports this module",
+    "operations/provision/remote_packages.py": "checks which of its commands failed",
+}
+
+
+def is_parsing(line: str) -> bool:
+    return bool(_CANDIDATE.search(line) and _PARSING.search(line))
+
+
+def test_only_legacy_text_parses_messages() -> None:
+    source = ROOT / "services"
+    paths = (each for each in source.rglob("*") if each.suffix in {".py", ".js"})
+    found = {str(each.relative_to(source)) for each in paths if any(map(is_parsing, each.read_text().splitlines()))}
+    assert found == {"kit/model/status/legacy_text.py", *OTHER_PROGRAMS, *NOT_MESSAGES, *EXCEPTIONS}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'if "is used by" in str(error):',
+        "task.reason.endswith(SUFFIX)",
+        're.compile(r"`(swarmctl env set) APP")',
+        "/rollback (.+)/.exec(mend)",
+    ],
+)
+def test_parsing_of_message_is_detected(line: str) -> None:
+    assert is_parsing(line)
