@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-_APP: Final[ContextVar[tuple[str, str]]] = ContextVar("app", default=("APP", ""))
+_APP: Final[ContextVar[tuple[str, str] | None]] = ContextVar("app", default=None)
 _RETRY: Final[ContextVar[Callable[[], str] | None]] = ContextVar("retry", default=None)
 
 
@@ -43,7 +43,9 @@ def format_retry_command(default: str = "swarmctl deploy") -> str:
 
 def format_env_hint(arguments: str, *, subcommand: str = "set", has_failed: bool = True) -> str:
     """Return the step that changes variables and deploys again. The caller quotes ``arguments`` for a shell."""
-    name, deploy = _APP.get()
+    if (app := _APP.get()) is None:
+        return f"run `swarmctl env {subcommand} APP {arguments}`"
+    name, deploy = app
     command = f"swarmctl env {subcommand} {shlex.quote(name)} {arguments}"
     if not deploy:
         return f"run `{command}`, and deploy again"
