@@ -17,6 +17,12 @@ pytestmark = [
 ]
 STACK_TABS = """async () =>
   Object.values((await import("/ui/detail_views.js")).stack.views({ services: [{ is_app: true }] }))"""
+VOLUME_BUTTONS = """async (backup) => {
+  const [{ volume }, { el }] = await Promise.all([import("/ui/storage.js"), import("/ui/dom.js")]);
+  const item = { name: "data", kept: true, used_by: [], backup };
+  const panel = el("div", {}, volume.actions(item), volume.liveViews[""](item, { now: 2 }));
+  return [...panel.querySelectorAll("button")].map((each) => each.textContent);
+}"""
 
 
 def test_features_add_pages_in_order_and_core_works_without_them(browser: Browser, tmp_path: Path) -> None:
@@ -41,3 +47,23 @@ def test_features_add_pages_in_order_and_core_works_without_them(browser: Browse
             link.click()
             expect(link).to_have_attribute("aria-current", "page")
         assert errors == []
+
+
+def test_features_add_backups_and_sessions_to_core_pages(browser: Browser, tmp_path: Path) -> None:
+    with serve_dashboard(tmp_path) as dashboard, closing(opened(browser, dashboard.address)) as page:
+        user = {"name": "ada", "role": "admin", "stacks": [], "ends_at": 2**32, "until": 2**32}
+        page.route("**/ui/me", lambda route: route.fulfill(json=user))
+        page.route("**/ui/people", lambda route: route.fulfill(json=[user]))
+        page.route("**/ui/sessions?user=*", lambda route: route.fulfill(json=[]))
+        page.route("**/ui/links", lambda route: route.fulfill(json={"url": "link", "qr": [[1]]}))
+        page.reload()
+        page.locator("#place-people").click()
+        expect(page.locator("#place")).to_contain_text("Create a sign-in link")
+        expect(page.locator("#place")).to_contain_text("No browser is signed in")
+        page.locator("#who-am-i").click()
+        page.get_by_role("button", name="Your sessions").click()
+        page.get_by_role("button", name="Sign in on another device").click()
+        expect(page.locator(".qr")).to_have_css("display", "block")
+        assert page.evaluate(VOLUME_BUTTONS, None) == ["Enable backups"]
+        backup = {"words": "once", "saved": [{"at": 1, "size": 1}]}
+        assert page.evaluate(VOLUME_BUTTONS, backup) == ["Back up now", "Restore…"]
