@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.kit.model.firewall.report import (
     find_container_block,
@@ -235,4 +236,4 @@ def test_dockers_dnat_bypasses_input_chain_but_not_forward_chain(host: Host) -> 
     block = find_container_block(host.read_report(), 80, Protocol.TCP, 4)
     assert block is not None
     host.run(format_open_command(block.tools, Protocol.TCP, 80))
-    assert host.read_report() == report
+    assert host.read_report() == replace(report, blocking_chains=("inet t c",)), "outbound packets are still dropped"
