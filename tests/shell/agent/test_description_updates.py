@@ -98,3 +98,12 @@ def test_status_update_retains_pending_description() -> None:
     loop.queue_node_update(swarm.state, node, NodeUpdate(state=NodeState.READY, message="later"))
     (step,) = run_to_completion(loop.plan(swarm.planning.pending, [node], 0.0)).steps
     assert [(each.description, each.status.message) for each in step.puts] == [(description, "later")]
+
+
+def test_status_update_retains_newest_pending_address() -> None:
+    swarm, loop = MemorySwarm(1), NodeStatusLoop()
+    (node,) = swarm.state.nodes
+    for addr in ("192.0.2.7", "192.0.2.8", ""):
+        loop.queue_node_update(swarm.state, node, NodeUpdate(state=NodeState.READY, addr=addr))
+    (step,) = run_to_completion(loop.plan(swarm.planning.pending, [node], 0.0)).steps
+    assert [each.status.addr for each in step.puts] == ["192.0.2.8"]

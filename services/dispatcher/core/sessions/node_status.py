@@ -62,10 +62,13 @@ class NodeStatusLoop:
         node = view.nodes.get(node_id)
         if node is None or (node_id not in self._inbox and _apply_node_update(node, node_update, 0.0) is None):
             return False
-        # A later status must not discard a pending description, because the agent doesn't send that again.
-        description = node_update.description or self._inbox.get(node_id, node_update).description
+        # A later status must not discard a pending description or address, because neither is sent again.
+        pending = self._inbox.get(node_id, node_update)
+        description = node_update.description or pending.description
         self._inbox[node_id] = replace(
-            node_update, description=None if description is None else truncate_to_size_limit(description)
+            node_update,
+            addr=node_update.addr or pending.addr,
+            description=None if description is None else truncate_to_size_limit(description),
         )
         return True
 
