@@ -14,6 +14,7 @@ from swarmbus.features.alerts.core.notifications import AlertNotification
 from swarmbus.features.alerts.core.text import DETAILED_ISSUES_MAX, NAMES_MAX, TEXT_MAX, format_text
 from swarmbus.features.alerts.records import AlertFormat
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import swarmctl
 
 NOW = 1_700_000_000.0
 NODE = Issue(
@@ -260,3 +261,10 @@ def test_alertmanager_warning_is_resolved_when_issue_becomes_critical() -> None:
         ("resolved", "warning"),
         ("firing", "critical"),
     ]
+
+
+def test_json_format_omits_commands() -> None:
+    issue = replace(NODE, **swarmctl("node ls").fields)
+    _, body = post(AlertFormat.JSON, AlertNotification(firing=(issue,), over=(replace(issue, commands=()),)))
+    assert body["begun"] == body["over"]
+    assert "commands" not in body["begun"][0]

@@ -294,4 +294,5 @@ def _format_rfc3339(seconds: float) -> str:
 
 def _issue_to_dict(issue: Issue) -> dict[str, object]:
     fields: dict[str, object] = msgspec.to_builtins(issue)
+    fields.pop("commands", None)  # They aren't stored, so a resolved issue would lack them.
     return fields | get_json_key_aliases(fields)
