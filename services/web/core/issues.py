@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN, format_count
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
-from swarmbus.kit.model.status.legacy_text import format_status_message
+from swarmbus.kit.model.status.legacy_text import format_status_message, suggests_stack_rollback
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.spec.json import Json
@@ -54,9 +54,19 @@ def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
             "words": issue.last_log_lines,
             "mend": issue.remedy,
             "commands": to_json_value(issue.commands),
+            "rollback_stack": _find_rollback_stack(issue),
         }
         for issue, is_effect in order_by_cause(issues)
     ]
+
+
+def _find_rollback_stack(issue: Issue) -> str:
+    """Return the stack that the remedy rolls back, or an empty string. Text can name only the issue's own stack."""
+    for command in issue.commands:
+        match command.argv:
+            case ("swarmctl", "stack", "rollback", stack, *_):
+                return stack
+    return issue.stack if not issue.commands and suggests_stack_rollback(issue.remedy, issue.stack) else ""
 
 
 def _find_linked_object(issue: Issue, state: Json) -> str:

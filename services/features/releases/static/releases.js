@@ -116,10 +116,9 @@ export function releasesTab(item, state) {
   ];
 }
 
-// The leader suggests this command only if it would fix the issue.
-function rollbackLink({ commands }) {
-  const stack = commands.find(({ argv }) => argv[1] === "stack" && argv[2] === "rollback")?.argv[3];
-  const choose = stack && el("a", { class: "button", href: `#/stack/${stack}/releases` }, "Roll back…");
+// The leader suggests a rollback only if it would fix the issue.
+function rollbackLink({ rollback_stack: stack }) {
+  const choose = Boolean(stack) && el("a", { class: "button", href: `#/stack/${stack}/releases` }, "Roll back…");
   return choose && api.hasRole("operator") && el("div", { class: "do acts" }, choose);
 }
 

@@ -273,6 +273,11 @@ def is_final_text(waits_for: str) -> bool:
     return waits_for.startswith(FINAL_PREFIX)
 
 
+def suggests_stack_rollback(remedy: str, stack: str) -> bool:
+    """Return whether a leader of 0.4.0, which sends no ``commands``, suggests the rollback of a stack."""
+    return f"`swarmctl stack rollback {stack}`" in remedy.partition("the service suggests: ")[0]
+
+
 def parse_finding_task_name(about: str) -> str:
     """Return the name of the first task in a finding's subject, or an empty string."""
     found = re.match(r"(?:\d+ tasks, )?task (\S+)", about)
