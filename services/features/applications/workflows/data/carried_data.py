@@ -24,6 +24,7 @@ from typing import IO, Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.applications.detection.procfile import WEB
 from swarmbus.features.applications.workflows.data.unsaved_databases import (
     SEARCH_TIMEOUT_S,
@@ -245,7 +246,8 @@ async def _copy_path(context: Context, stack: str, service: Service, task: Task,
             f"whose version is now saved on the volume as {staging}/{path}"
         )
         choose, deploy = shlex.quote(f'touch "$SWARMBUS_APP_DIR/{choice}"'), f"swarmctl deploy --name {stack}"
-        error.add_note(f"to use the task's version, run `swarmctl exec {task.id} sh -c {choose} && {deploy}`")
+        retry = format_retry_command(deploy)
+        error.add_note(f"to use the task's version, run `swarmctl exec {task.id} sh -c {choose} && {retry}`")
         error.add_note(f"to use the volume's version, run `{deploy} --drop-settings`")
         error.add_note("either way, the other version stays on the volume")
         raise error
