@@ -42,7 +42,6 @@ EXCEPTIONS = {
     "web/dashboard/operations.js": "highlights the warnings in a command's output",
     "web/dashboard/views.js": "drops the verb of a node's issue",
     "kit/model/objects.py": "has a public property, and legacy_text.py imports this module",
-    "operations/provision/remote_packages.py": "checks which of its commands failed",
 }
 
 

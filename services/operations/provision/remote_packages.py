@@ -97,19 +97,23 @@ def plan_engine(tool: str, distributions: Sequence[str], has_docker_repository: 
     return "docker-ce from Docker's repository", commands
 
 
-def run_commands(commands: Sequence[str]) -> str:
-    """Run commands until one fails, and return the errors or an empty string.
+def run_commands(commands: Sequence[str]) -> dict[str, str]:
+    """Run commands until one fails, and return the error of each failed command.
 
     A failed refresh alone isn't an error, because one broken repository is enough to cause it.
     """
-    errors = []
+    errors = {}
     for command in commands:
         done = run_package_command(*command.split())
         if done.returncode:
-            errors.append(f"`{command}`: {get_last_error_line(done.stderr or done.stdout)}")
+            errors[command] = get_last_error_line(done.stderr or done.stdout)
             if command != REFRESH:
-                return "; ".join(errors)
-    return ""
+                return errors
+    return {}
+
+
+def format_errors(errors: dict[str, str]) -> str:
+    return "; ".join(f"`{command}`: {error}" for command, error in errors.items())
 
 
 def install_packages(request: dict[str, Any]) -> dict[str, Any]:
@@ -124,8 +128,9 @@ def install_packages(request: dict[str, Any]) -> dict[str, Any]:
     else:
         why = "only root can install packages"
     if missing and not why:
-        why = run_commands(plan_installation(tool, " ".join(packages.values())))
-        if why and len(missing) > 1 and REFRESH not in why:  # One unavailable package fails the whole command.
+        errors = run_commands(plan_installation(tool, " ".join(packages.values())))
+        why = format_errors(errors)
+        if errors and len(missing) > 1 and REFRESH not in errors:  # One unavailable package fails the whole command.
             for package in packages.values():
                 run_commands([f"{INSTALLERS[tool]} {package}"])
     left = {name: package for name, package in packages.items() if not find_command(name)}
@@ -179,7 +184,7 @@ def set_up_engine(request: dict[str, Any]) -> dict[str, Any]:
         installed = install_engine(tool, distributions)
         has_unit = has_systemd()
     is_started = has_unit and not (running and not run_and_get_error("systemctl", "is-enabled", "docker.service"))
-    why = run_commands([START_ENGINE]) if is_started else ""
+    why = format_errors(run_commands([START_ENGINE])) if is_started else ""
     if identify_engine():
         return {"installed": installed, "is_enabled": is_started and not why}
     if why:
@@ -196,7 +201,7 @@ def install_engine(tool: str, distributions: Sequence[str]) -> str:
     if not tool:
         sys.exit("no supported package manager found: install Docker Engine manually, and run this command again")
     package, commands = plan_engine(tool, distributions, DOCKER_REPOSITORY_FILE.exists())
-    why = run_commands(commands)
+    why = format_errors(run_commands(commands))
     if why:
         sys.exit(
             f"cannot install Docker: {why}. Run `{' && '.join(commands)}` on the host for details, or omit --engine"
