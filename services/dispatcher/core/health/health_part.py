@@ -46,6 +46,8 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
     describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()
     """Returns the notes that ``why`` shows for a service, with or without issues."""
+    list_report_remedies: Callable[[StoreView, Service], Iterable[Remedy]] = lambda view, service: ()
+    """Returns the remedies that a service's tasks are known to report, built from stored objects alone."""
     suggest_database: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY
     """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
     was_job_rolled_back: Callable[[IssueContext, Service], bool] = lambda context, service: False

@@ -42,7 +42,7 @@ def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issu
                     f"service {service.name} reports: {warning.message}",
                     f"status:{warning.code}",
                     since=received.since[warning.code],
-                    remedy=suggest(f"the service suggests: {warning.remedy}")
+                    remedy=_build_reported_remedy(context, service, warning.remedy)
                     if warning.remedy
                     else _format_logs_remedy(service),
                 )
@@ -99,3 +99,9 @@ def _find_outdated_node(context: IssueContext, service: Service) -> Issue | None
 
 def _format_logs_remedy(service: Service) -> Remedy:
     return suggest("find the cause with ", format_logs_command(service))
+
+
+def _build_reported_remedy(context: IssueContext, service: Service, text: str) -> Remedy:
+    """Return a task's advice. It has commands only if the leader builds the same advice for this service."""
+    known = (each for part in load_parts(HealthPart) for each in part.list_report_remedies(context.view, service))
+    return suggest("the service suggests: ", next((each for each in known if each.text == text), text))

@@ -14,6 +14,7 @@ from swarmbus.features.databases.core.archive_schedule import (
     RESERVE_BYTES,
     TEST_INTERVAL_S,
 )
+from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
@@ -54,24 +55,19 @@ def list_archive_warnings(manifest: Manifest, coverage: Coverage, state: Archive
     )
 
 
-def _suggest_logs(state: ArchiverState) -> str:
-    return f"see `swarmctl service logs {state.name}-archiver`"
-
-
 def _check_stream(coverage: Coverage, state: ArchiverState) -> Iterator[StatusWarning]:
     if state.mismatch:
         yield StatusWarning(
             code="archive-mismatch",
             message=f"backups are stopped to protect the archive: {state.mismatch}",
-            remedy=f"run `swarmctl db restore {state.name} --as NEW` to get the archive's data, or export the "
-            "server's data and import it into a new database",
+            remedy=build_report_remedies(state.name).mismatch.text,
         )
     elif state.lag_s >= LAG_MAX_S:
         since = f"commits after {format_timestamp(coverage.last_commit.at)}" if coverage.last_commit else "commits"
         yield StatusWarning(
             code="archive-lagging",
             message=f"{since} are not backed up: {state.stream_error or 'the archiver receives WAL too slowly'}",
-            remedy=f"check that {state.name} is running and that the archiver's node can reach it; {_suggest_logs(state)}",
+            remedy=build_report_remedies(state.name).lagging.text,
         )
     elif state.safe_wal_bytes is not None and state.backlog_bytes > max(state.safe_wal_bytes, 0):
         yield StatusWarning(
@@ -103,7 +99,7 @@ def _check_gaps(manifest: Manifest, coverage: Coverage, state: ArchiverState) ->
 
 def _check_jobs(manifest: Manifest, coverage: Coverage, state: ArchiverState) -> Iterator[StatusWarning]:
     backup, test = manifest.backup_job, manifest.test_job
-    retry = f"the archiver retries automatically; {_suggest_logs(state)}"
+    retry = build_report_remedies(state.name).retry.text
     if backup.error and backup.attempts >= _BACKUP_ATTEMPTS_MIN:
         yield StatusWarning(code="backup-failed", message=f"the last base backup failed: {backup.error}", remedy=retry)
     elif backup.succeeded_at is not None and state.now - backup.succeeded_at > BACKUP_INTERVAL_S + _BACKUP_GRACE_S:
@@ -114,7 +110,7 @@ def _check_jobs(manifest: Manifest, coverage: Coverage, state: ArchiverState) ->
         yield StatusWarning(
             code="restore-test-failed",
             message=f"the last test restore failed: {test.error}",
-            remedy=f"run `swarmctl db export {state.name} -o FILE` to have another copy; {retry}",
+            remedy=build_report_remedies(state.name).failed_test.text,
         )
     elif state.now - untested_since > (TEST_INTERVAL_S if test.succeeded_at else 0) + _TEST_GRACE_S:
         message = f"no restore was tested since {format_timestamp(untested_since)}"
@@ -132,5 +128,5 @@ def _check_disk(manifest: Manifest, state: ArchiverState) -> Iterator[StatusWarn
         yield StatusWarning(
             code="archive-storage-failed",
             message=f"cannot maintain the archive: {state.storage_error}",
-            remedy=f"check the disk of the archiver's node; {_suggest_logs(state)}",
+            remedy=build_report_remedies(state.name).failed_storage.text,
         )

@@ -14,6 +14,7 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
+from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.features.databases.core.runtime_versions import read_image_versions
 from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
@@ -22,7 +23,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
-from swarmbus.kit.model.status.remedy import Placeholder, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import StoreView
 
@@ -60,6 +61,15 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
         f" to clone member {slot} from the primary, on a node that has no other member",
     )
     return replace(owner, remedy=remedy, is_replicated=is_dispensable(view, server, slot))
+
+
+def list_report_remedies(view: StoreView, service: Service) -> Sequence[Remedy]:
+    """Return the remedies that a database's server or archiver can report, and none for any other service."""
+    server = view.find_service_by_name(service.name.removesuffix(definitions.ARCHIVER_SUFFIX))
+    database = None if server is None else definitions.read_database(server)
+    if database is None or service not in (server, _find_archiver(view, database)):
+        return ()
+    return build_report_remedies(database.name)
 
 
 def find_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:

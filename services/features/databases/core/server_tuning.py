@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import Final
 
+from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, ARCHIVER_ROLE, SUPERUSER
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.value import Value
@@ -110,7 +111,7 @@ def find_wal_warnings(name: str, retained_bytes: int, limit_bytes: int) -> Itera
             code="wal-retained",
             message=f"{format_size(retained_bytes)} of WAL isn't archived yet; above {format_size(limit_bytes)}, the "
             "server discards it, which leaves a gap in the backups",
-            remedy=f"run `swarmctl why {name}-archiver` to see why the archiver is behind",
+            remedy=build_report_remedies(name).retained_wal.text,
         )
 
 

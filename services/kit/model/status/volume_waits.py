@@ -16,6 +16,7 @@ class VolumeWait(Value, frozen=True, kw_only=True):
     volume: str
     cause: str
     remedy: str
+    """Text without ``commands``, because the leader can't verify the container or process that a worker names."""
 
     @property
     def waits_for(self) -> str:

@@ -1,0 +1,35 @@
+"""The remedies with commands that a database's tasks report. The leader builds them again to get the commands."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
+
+
+class ReportRemedies(NamedTuple):
+    mismatch: Remedy
+    lagging: Remedy
+    retry: Remedy
+    failed_test: Remedy
+    failed_storage: Remedy
+    retained_wal: Remedy
+
+
+def build_report_remedies(name: str) -> ReportRemedies:
+    archiver = f"{name}-archiver"
+    logs = suggest("see ", swarmctl("service logs", archiver))
+    retry = suggest("the archiver retries automatically; ", logs)
+    export = swarmctl("db export", name, "-o", Placeholder("FILE"))
+    return ReportRemedies(
+        mismatch=suggest(
+            "run ",
+            swarmctl("db restore", name, "--as", Placeholder("NEW")),
+            " to get the archive's data, or export the server's data and import it into a new database",
+        ),
+        lagging=suggest(f"check that {name} is running and that the archiver's node can reach it; ", logs),
+        retry=retry,
+        failed_test=suggest("run ", export, " to have another copy; ", retry),
+        failed_storage=suggest("check the disk of the archiver's node; ", logs),
+        retained_wal=suggest("run ", swarmctl("why", archiver), " to see why the archiver is behind"),
+    )
