@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.features.applications.core.build_hints import retrying_with
 from swarmbus.features.applications.workflows.data import carried_data
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Service, Task
@@ -71,3 +72,10 @@ def test_user_chooses_between_versions_of_different_tasks(carry: Carry, tmp_path
     assert carry("t2", "third", may_drop=True) == "first"
     run_script(tmp_path / "old", raised.value.__notes__[0].split("'")[-2])
     assert carry("t2", "fourth") == "fourth"
+
+
+def test_version_choice_hint_repeats_deployment_flags(carry: Carry) -> None:
+    carry("t1", "first")
+    with retrying_with(lambda: "swarmctl deploy --env-file=a"), pytest.raises(FailedPrecondition) as raised:
+        carry("t2", "second")
+    assert raised.value.__notes__[0].endswith(" && swarmctl deploy --env-file=a`")
