@@ -1,4 +1,4 @@
-"""Checks the names of stacks, and lists their services, secrets, configs, and expiries."""
+"""Checks the names of stacks, lists their services, secrets, and configs, and reads and writes their expiries."""
 
 from __future__ import annotations
 
@@ -6,20 +6,26 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.client.client import Client
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
     StackEnd,
+    expiry_record_name,
     find_stack_expiry,
 )
 from swarmbus.operations.context import Context
 
+_EXPIRY_CONFIG_DATA = b"The stack goes by itself at the time that the label swarmbus.ends names.\n"
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
 
 
@@ -61,3 +67,27 @@ def check_stack_name(name: str, option: str) -> None:
     if not _NAME.fullmatch(name):
         hint = "use letters, digits, - and _, and start and end with a letter or digit"
         raise InvalidArgument.at(option, "is not a valid name", name or "nothing", hint)
+
+
+async def list_app_processes(context: Context, app: str) -> list[Service]:
+    """Return the services that run an application's code. The result is empty before the first deployment."""
+    return [each for each in await list_stack_services(context, app) if is_app_process(each.spec)]
+
+
+async def record_expiry(context: Context, stack: str, expiry: StackEnd | None) -> bool:
+    """Record a stack's expiry in the cluster, or remove the record if ``expiry`` is None. Return whether it changed."""
+    known = (await list_stack_expiries(context)).get(stack)
+    if known == expiry:
+        return False
+    if expiry is None:
+        await context.client.configs.remove(expiry_record_name(stack))
+        return True
+    annotations = Annotations(name=expiry_record_name(stack), labels=expiry.labels)
+    try:
+        await context.client.configs.update(
+            expiry_record_name(stack),
+            lambda old: replace(old, annotations=replace(annotations, name=old.annotations.name)),
+        )
+    except NotFound:
+        await context.client.configs.create(ConfigSpec(annotations=annotations, data=_EXPIRY_CONFIG_DATA))
+    return True

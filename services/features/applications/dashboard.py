@@ -10,11 +10,12 @@ from aiohttp import web
 
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.environment import check_variables
-from swarmbus.features.releases.interface.deploying import Changes, Deployment, DeployOptions
+from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
 from swarmbus.features.releases.interface.rollout import DeploymentObserver
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.workloads.app_variables import Changes
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.spec.error_collector import ErrorCollector

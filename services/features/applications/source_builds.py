@@ -19,18 +19,18 @@ from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
 from swarmbus.features.applications.detection.procfile import extract_shell_line, format_cd_command, read_build_command
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
-from swarmbus.features.releases.interface.attachments import list_attachments
 from swarmbus.features.releases.interface.planning import PackagedApp, SourceBuildsPart, choose_image_tag
 from swarmbus.features.releases.interface.values import HintScope
-from swarmbus.features.releases.interface.variables import AppVariables
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax import image_names
+from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context
 from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.build import ImageBuildOptions
 
 

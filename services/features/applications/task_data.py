@@ -15,12 +15,12 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import (
     warn_after_deployment,
 )
 from swarmbus.features.releases.interface.planning import TaskDataPart
-from swarmbus.features.releases.interface.variables import AppVariables
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered, list_persistent_paths
 from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.file import StackFile
 
 

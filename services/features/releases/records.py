@@ -33,6 +33,7 @@ from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.status.legacy_text import parse_actor_user
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
 
 RELEASE_KIND_SPEC: Final = ExtensionSpec(
     annotations=Annotations(name=RELEASE_KIND), description="releases of stacks; see `swarmctl stack history`"
@@ -83,15 +84,6 @@ class ReleaseStep(Value, frozen=True, kw_only=True):
     """The services of earlier steps that must meet a condition before this step is applied."""
     after_backing: tuple[str, ...] = ()
     """The services that a release job may need. It waits for them, but runs even if they fail."""
-
-
-class VariableChanges(Value, frozen=True, kw_only=True):
-    """Changes to an application's variables."""
-
-    values: dict[str, str | None]
-    """The new value of each variable, or None to remove the variable."""
-    unapproved: tuple[str, ...] = ()
-    """The names among ``values`` whose values no admin has set."""
 
 
 class HintScope(Value, frozen=True, kw_only=True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES
-from swarmbus.features.releases.core.attachments import ATTACHMENTS_LABEL
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
 from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
@@ -17,6 +16,7 @@ from swarmbus.features.releases.records import (
     is_same_deployment,
 )
 from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
+from swarmbus.kit.model.workloads.attachments import ATTACHMENTS_LABEL
 from swarmbus.kit.state.view import StoreView
 
 

@@ -14,16 +14,21 @@ from msgspec.structs import replace
 
 from swarmbus import Client, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.stack.variables_record import apply_changes, fetch_variables, update_variables
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import secrets_configs
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, TaskSpec
-from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, PROGRAM, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import (
+    ADMIN_RECORD_LABEL,
+    GENERATED_LABEL,
+    PROGRAM,
+    VARIABLES_LABEL,
+    VariableChanges,
+)
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from swarmbus.operations.variables_record import apply_changes, fetch_variables, update_variables
 from tests.shell.permissions.test_system_objects import (
     OPERATOR,
     STACK_OPERATOR,

@@ -27,13 +27,13 @@ from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.features.releases.workflows.rollback import rollback
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL
 from swarmbus.operations.confinement import with_confinement
 from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import server, store, with_client  # noqa: F401
 from tests.shell.applications.test_manifest_deployments import Output, load
 from tests.support.fakes.control_server import ControlServer

@@ -23,10 +23,10 @@ from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.features.releases.workflows.deploying import variable_changes
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.operations.variables_record import fetch_variables
 from tests.shell.applications.test_app_variables import effective_env, store, with_client
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.changes import CHANGES_MAX, list_changes, summarize_plan
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep, VariableChanges
+from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning.change_text import (
     ImageChange,
@@ -21,6 +21,7 @@ from swarmbus.features.releases.workflows.rollout.observer import DeploymentObse
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.shell.releases.test_stack_rollback import deploy, roll_back

@@ -19,7 +19,6 @@ from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.variables_record import fetch_variables
 from swarmbus.kit.convergence.tracker import Progress, Stage
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.objects import Task
@@ -30,6 +29,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, ProgressEvent
+from swarmbus.operations.variables_record import fetch_variables
 from tests.support.running import run_async
 from tests.support.simulated.autoscaled_swarm import an_autoscaled_spec
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec

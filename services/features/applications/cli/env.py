@@ -17,16 +17,16 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag, add_repeatable_flag
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.source.directory_deploy import check_app_name
-from swarmbus.features.releases.interface.attachments import list_attachments
 from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment, report_deployment
-from swarmbus.features.releases.interface.deploying import Changes, DeployOptions
-from swarmbus.features.releases.interface.variables import AppVariables, fetch_variables
+from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process
+from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_literal_env_file

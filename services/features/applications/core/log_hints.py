@@ -16,7 +16,7 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     is_generated_secret,
     map_database_variables,
 )
-from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, Attachment, DatabaseKind, list_attachments
+from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, DatabaseKind
 from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -27,6 +27,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     RELEASE_COMMAND,
     VARIABLES_LABEL,
 )
+from swarmbus.kit.model.workloads.attachments import Attachment, list_attachments
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 
 LINE_LENGTH_MAX: Final = 1000

@@ -21,16 +21,14 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
 from swarmbus.features.releases.interface.stacks import (
     AS_BEFORE,
     DeployResult,
-    StrPath,
     build_deploy_options,
     build_deploy_result,
     build_dry_run_result,
     create_api_deployment,
-    to_absolute_paths,
 )
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
-from swarmbus.operations.context import ProgressCallback, Workflow
+from swarmbus.operations.context import ProgressCallback, StrPath, Workflow, to_absolute_paths
 
 
 @Workflow

@@ -12,16 +12,8 @@ from typing import Final
 
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
-from swarmbus.features.releases.interface.deploying import (
-    Changes,
-    Deployment,
-    can_release,
-    list_app_processes,
-    plan_variable_steps,
-    release_changes,
-)
-from swarmbus.features.releases.interface.values import ReleaseStep, VariableChanges
-from swarmbus.features.releases.interface.variables import AppVariables, add_variables, apply_changes, update_variables
+from swarmbus.features.releases.interface.deploying import Deployment, can_release, plan_variable_steps, release_changes
+from swarmbus.features.releases.interface.values import ReleaseStep
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
@@ -37,12 +29,15 @@ from swarmbus.kit.model.workloads.app_variables import (
     PYTHON_PACKAGES_DATE,
     PYTHON_VERSION,
     RELEASE_COMMAND,
+    Changes,
+    VariableChanges,
     is_app_process,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stacks import list_app_processes, list_stack_services
+from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, update_variables
 
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
 """The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""

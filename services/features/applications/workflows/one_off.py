@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.applications.core.one_off_spec import IDLE_COMMAND, build_one_off_command, build_one_off_spec
 from swarmbus.features.applications.detection.procfile import WEB
-from swarmbus.features.releases.interface.variables import add_variables, fetch_variables
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
@@ -33,6 +32,7 @@ from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.variables_record import add_variables, fetch_variables
 
 PROGRESS_DELAY_S: Final = 3.0
 """If the task takes longer than this to start, the reason is reported."""

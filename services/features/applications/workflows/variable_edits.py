@@ -18,20 +18,20 @@ from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.data.saved_databases import DISABLE_COPY, select_replaced
 from swarmbus.features.applications.workflows.data.unsaved_databases import print_warning, search_services
-from swarmbus.features.releases.interface.attachments import list_attachments
-from swarmbus.features.releases.interface.deploying import Changes, Deployment
-from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep, VariableChanges
-from swarmbus.features.releases.interface.variables import AppVariables, add_variables, apply_changes, fetch_variables
+from swarmbus.features.releases.interface.deploying import Deployment
+from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, fetch_variables
 
 
 class Variable(Value, frozen=True, kw_only=True):

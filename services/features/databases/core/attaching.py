@@ -23,19 +23,20 @@ from swarmbus.features.databases.core.replacements import recognize_engine
 from swarmbus.features.databases.core.specs import build_attachment
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.interface.attachments import (
+from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.model.ids import NetworkId, SecretId
+from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
+from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
+from swarmbus.kit.model.specs import FileTarget, NetworkAttachmentConfig, SecretReference, ServiceSpec
+from swarmbus.kit.model.validation.secret_variables import allow_secret_variables
+from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
+from swarmbus.kit.model.workloads.attachments import (
+    ATTACHMENTS,
     Attachment,
     AttachmentRequest,
-    add_attachment,
     list_attachments,
     without_attachments,
 )
-from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
-from swarmbus.kit.model.ids import SecretId
-from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
-from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
-from swarmbus.kit.model.specs import FileTarget, SecretReference, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 
 class Privileges(Protocol):
@@ -287,3 +288,39 @@ def _copy_attachment(spec: ServiceSpec, link: Attachment, current: ServiceSpec |
     variables = {name: values[name] for name in old.variables if name in values}
     network = old.network if any(each.target == old.network for each in current.task.networks) else ""
     return add_attachment(spec, replace(link, templates=old.templates), variables, secret, network)
+
+
+def list_own_variables(spec: ServiceSpec) -> set[str]:
+    """Return the names of the variables that neither an attachment nor ``swarmctl env`` gave a service."""
+    env = without_attachments(without_app_variables(spec)).task.container.env
+    return {name for name, equals, _ in (each.partition("=") for each in env) if equals}
+
+
+def add_attachment(
+    spec: ServiceSpec, attachment: Attachment, variables: Mapping[str, str], secret: SecretReference, network: str
+) -> ServiceSpec:
+    """Return the spec with another attachment. The values of ``variables`` are templates, which may use the secret."""
+    earlier = list_attachments(spec)
+    taken = list_own_variables(spec).union(*(each.variables for each in earlier))
+    added = {name: value for name, value in variables.items() if name not in taken}
+    container, networks = allow_secret_variables(spec).task.container, spec.task.networks
+    has_secret = any(
+        (x.secret_name, x.target.name) == (secret.secret_name, secret.target.name) for x in container.secrets
+    )
+    joins = bool(network) and all(each.target != network for each in networks)
+    attachment = replace(
+        attachment,
+        variables=tuple(added),
+        secret="" if has_secret else secret.target.name,
+        network=network if joins else "",
+        container_labels=tuple(sorted(container.labels.keys() - spec.task.container.labels.keys())),
+    )
+    container = replace(
+        container,
+        env=(*(f"{name}={value}" for name, value in added.items()), *container.env),
+        secrets=container.secrets if has_secret else (*container.secrets, secret),
+    )
+    if joins:
+        networks = (*networks, NetworkAttachmentConfig(target=NetworkId(network)))
+    task = replace(spec.task, container=container, networks=networks)
+    return ATTACHMENTS.write(replace(spec, task=task), (*earlier, attachment))

@@ -15,17 +15,8 @@ from swarmbus.features.databases.core.declarations import NOUN, choose_prefix, p
 from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.interface.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, release_changes
 from swarmbus.features.releases.interface.rollout import DeploymentObserver
-from swarmbus.features.releases.interface.values import VariableChanges
-from swarmbus.features.releases.interface.variables import (
-    AppVariables,
-    add_variables,
-    apply_changes,
-    fetch_variables,
-    update_variables,
-)
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
@@ -35,11 +26,19 @@ from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import check_stack_name, list_stack_expiries, list_stack_services
+from swarmbus.operations.variables_record import (
+    AppVariables,
+    add_variables,
+    apply_changes,
+    fetch_variables,
+    update_variables,
+)
 
 
 class Target(NamedTuple):

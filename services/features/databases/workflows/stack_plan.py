@@ -38,10 +38,7 @@ from swarmbus.features.databases.workflows.runtimes import (
     get_lock,
     resolve_database_image,
 )
-from swarmbus.features.releases.interface.attachments import Attachment, AttachmentRequest
 from swarmbus.features.releases.interface.planning import ProviderPlan, StackState
-from swarmbus.features.releases.interface.values import VariableChanges
-from swarmbus.features.releases.interface.variables import apply_changes, update_variables
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service
@@ -53,11 +50,14 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_key,
     get_volume_reference_names,
 )
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.attachments import Attachment, AttachmentRequest
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.variables_record import apply_changes, update_variables
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

@@ -32,7 +32,6 @@ from swarmbus.features.releases.cli.history import add_history_arguments, show_s
 from swarmbus.features.releases.workflows.deploying.retained_variables import prepare_removal, remove_other_variables
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
-from swarmbus.features.releases.workflows.previews.ttl import record_expiry
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
 from swarmbus.features.releases.workflows.stack.options import (
     DeployOptions,
@@ -61,6 +60,7 @@ from swarmbus.operations.stacks import (
     list_secrets_and_configs,
     list_stack_expiries,
     list_stack_services,
+    record_expiry,
     select_current_versions,
 )
 from swarmbus.spec.stack.file import render_merged_stack_file

@@ -15,7 +15,6 @@ from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.dropped_grants import limit_grants, list_dropped_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
-from swarmbus.features.releases.core.attachments import without_attachments
 from swarmbus.features.releases.core.plan_validation import OPERATOR_SPECS_MAX
 from swarmbus.features.releases.records import (
     MIGRATION_SOURCE,
@@ -37,6 +36,7 @@ from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
+from swarmbus.kit.model.workloads.attachments import without_attachments
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion, is_migration
 from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off

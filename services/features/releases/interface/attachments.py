@@ -1,16 +1,7 @@
-"""The databases that an application needs, and the attachments that connect it to them. Does no I/O."""
+"""The databases that an application needs to be attached to. Does no I/O."""
 
 from __future__ import annotations
 
-from swarmbus.features.releases.core.attachments import (
-    Attachment,
-    AttachmentRequest,
-    add_attachment,
-    list_attachments,
-    list_stored_requests,
-    parse_requests,
-    without_attachments,
-)
 from swarmbus.features.releases.core.database_needs import (
     RECIPE_KINDS,
     DatabaseKind,
@@ -21,15 +12,8 @@ from swarmbus.features.releases.core.database_needs import (
 
 __all__ = [
     "RECIPE_KINDS",
-    "Attachment",
-    "AttachmentRequest",
     "DatabaseKind",
     "DatabaseNeed",
     "DatabaseSetup",
     "KnownDatabase",
-    "add_attachment",
-    "list_attachments",
-    "list_stored_requests",
-    "parse_requests",
-    "without_attachments",
 ]

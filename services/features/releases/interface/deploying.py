@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
 from swarmbus.features.releases.workflows.deploying.variable_changes import (
-    Changes,
     can_release,
-    list_app_processes,
     plan_variable_steps,
     release_changes,
 )
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 
 __all__ = [
-    "Changes",
     "DeployOptions",
     "Deployment",
     "SourceDeploySettings",
     "can_release",
-    "list_app_processes",
     "load_stack",
     "plan_variable_steps",
     "read_stack_file",

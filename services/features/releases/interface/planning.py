@@ -13,7 +13,7 @@ from swarmbus.features.releases.workflows.planning.providers import (
     list_attached_variables,
     load_setup_provider,
 )
-from swarmbus.features.releases.workflows.stack.versions import choose_image_tag, split_origin_label
+from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 
 __all__ = [
     "DatabaseSetupPlan",
@@ -29,5 +29,4 @@ __all__ = [
     "fetch_stack_state",
     "list_attached_variables",
     "load_setup_provider",
-    "split_origin_label",
 ]

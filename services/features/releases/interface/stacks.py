@@ -5,16 +5,14 @@ from __future__ import annotations
 from swarmbus.features.releases.workflows.deploy import (
     AS_BEFORE,
     DeployResult,
-    StrPath,
     build_deploy_options,
     build_deploy_result,
     build_dry_run_result,
     create_api_deployment,
-    to_absolute_paths,
 )
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
-from swarmbus.features.releases.workflows.previews.ttl import record_expiry, with_expiry
+from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollback.rollback_target import (
     guess_stack_name,
@@ -25,7 +23,6 @@ from swarmbus.features.releases.workflows.rollback.rollback_target import (
 __all__ = [
     "AS_BEFORE",
     "DeployResult",
-    "StrPath",
     "admit_plan",
     "build_deploy_options",
     "build_deploy_result",
@@ -34,9 +31,7 @@ __all__ = [
     "format_plan_changes",
     "guess_stack_name",
     "has_only_failed",
-    "record_expiry",
     "report_rejection",
     "roll_back_stack",
-    "to_absolute_paths",
     "with_expiry",
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -32,13 +32,19 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.syntax.value_parsing import format_duration
 from swarmbus.kit.model.value import Value
-from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
+from swarmbus.operations.context import (
+    CallbackReporter,
+    Context,
+    ProgressCallback,
+    StrPath,
+    Workflow,
+    to_absolute_paths,
+)
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
-StrPath = str | os.PathLike[str]
 AS_BEFORE = "as-before"
 
 
@@ -147,10 +153,6 @@ def _check_resolve_mode(mode: str) -> str:
     if mode not in {ALWAYS, CHANGED, NEVER}:
         raise InvalidArgument.at("resolve_image", f"must be {ALWAYS}, {CHANGED}, or {NEVER}", str(mode))
     return mode
-
-
-def to_absolute_paths(paths: StrPath | Iterable[StrPath]) -> tuple[Path, ...]:
-    return tuple(Path(each).absolute() for each in ((paths,) if isinstance(paths, str | os.PathLike) else paths))
 
 
 def build_deploy_options(

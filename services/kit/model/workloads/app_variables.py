@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.value import Value
 
 PROGRAM: Final = "swarmbus.program"
 """The label that identifies the application that a service was built from."""
@@ -98,3 +99,30 @@ def escape_template(text: str) -> str:
 def _with_labels_and_env(spec: ServiceSpec, labels: dict[str, str], env: tuple[str, ...]) -> ServiceSpec:
     task = replace(spec.task, container=replace(spec.task.container, env=env))
     return replace(spec, annotations=replace(spec.annotations, labels=labels), task=task)
+
+
+Changes = Mapping[str, str | None]
+"""The new value of each variable, or None to remove the variable."""
+
+
+class VariableChanges(Value, frozen=True, kw_only=True):
+    """Changes to an application's variables."""
+
+    values: dict[str, str | None]
+    """The new value of each variable, or None to remove the variable."""
+    unapproved: tuple[str, ...] = ()
+    """The names among ``values`` whose values no admin has set."""
+
+
+def is_same_origin(one: str, other: str) -> bool:
+    """Return whether two origin labels have the same repository and subdirectory, or the same host and directory."""
+    return any(a and a == b for a, b in zip(split_origin_label(one), split_origin_label(other), strict=True))
+
+
+def split_origin_label(label: str) -> tuple[str, str]:
+    """Split an origin label into its repository, which may be empty, and its location (HOST:PATH).
+
+    The two are distinguished by ``:/``, which occurs only in a location.
+    """
+    first, _, rest = label.partition(" ")
+    return ("", label) if ":/" in first or not rest else (first, rest)

@@ -30,8 +30,8 @@ from swarmbus.features.applications.detection.needs.model import (
 )
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
-from swarmbus.features.releases.interface.values import PUBLISHED_PORT
 from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 
 FERNET: Final = "fernet"

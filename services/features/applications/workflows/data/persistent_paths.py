@@ -9,7 +9,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.core.build_hints import format_retry_command
-from swarmbus.features.releases.interface.variables import fetch_variables, with_used_variables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
@@ -19,6 +18,7 @@ from swarmbus.kit.model.workloads import persistent_paths as model
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered
 from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import fetch_variables, with_used_variables
 from swarmbus.spec.stack.file import StackFile
 
 ENTRIES_MAX: Final = 32

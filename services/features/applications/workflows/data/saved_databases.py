@@ -40,11 +40,11 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import (
 )
 from swarmbus.features.releases.interface.planning import ServiceStep
 from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep
-from swarmbus.features.releases.interface.variables import fetch_variables
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.workloads.persistent_paths import find_app_directory, format_entry
 from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import fetch_variables
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

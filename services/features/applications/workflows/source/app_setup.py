@@ -48,18 +48,18 @@ from swarmbus.features.releases.interface.planning import (
     fetch_stack_state,
     load_setup_provider,
 )
-from swarmbus.features.releases.interface.stacks import admit_plan, record_expiry, with_expiry
-from swarmbus.features.releases.interface.values import PUBLISHED_PORT, VariableChanges, find_site
-from swarmbus.features.releases.interface.variables import AppVariables, add_variables, apply_changes, update_variables
+from swarmbus.features.releases.interface.stacks import admit_plan, with_expiry
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stacks import list_stack_services, record_expiry
+from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, update_variables
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

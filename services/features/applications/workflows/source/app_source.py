@@ -17,7 +17,7 @@ from pathlib import Path
 from time import localtime, strftime
 from typing import Final, NamedTuple
 
-from swarmbus.features.releases.interface.planning import split_origin_label
+from swarmbus.kit.model.workloads.app_variables import split_origin_label
 from swarmbus.kit.runtime.clock import Clock
 
 _REMOTE: Final = re.compile(r"(?:[a-z+]+://)?(?:[^@/]*@)?(?P<host>[\w.-]+)(?::\d+(?=/))?[:/]+(?P<path>.+?)(?:\.git)?/*")

@@ -27,10 +27,8 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
 )
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
-from swarmbus.features.releases.interface.attachments import list_attachments
 from swarmbus.features.releases.interface.planning import list_attached_variables
 from swarmbus.features.releases.interface.values import HintScope
-from swarmbus.features.releases.interface.variables import fetch_variables, with_used_variables
 from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,
@@ -47,11 +45,13 @@ from swarmbus.kit.model.workloads.app_variables import (
     RELEASE_COMMAND,
     is_app_process,
 )
+from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.variables_record import fetch_variables, with_used_variables
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -13,7 +13,6 @@ from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.releases.interface.planning import StackState, load_setup_provider
 from swarmbus.features.releases.interface.stacks import has_only_failed
-from swarmbus.features.releases.interface.values import find_site, with_chosen_port
 from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port
@@ -26,6 +25,7 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.chosen_port import find_site, with_chosen_port
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes

@@ -51,7 +51,6 @@ from swarmbus.features.releases.workflows.planning.plan import (
 )
 from swarmbus.features.releases.workflows.planning.planner import prepare_deployment
 from swarmbus.features.releases.workflows.planning.volume_trust import check_volume_trust
-from swarmbus.features.releases.workflows.previews.ttl import record_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
@@ -70,7 +69,7 @@ from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import Reachability, find_public_hosts
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stacks import list_stack_services, record_expiry
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

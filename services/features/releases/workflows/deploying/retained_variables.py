@@ -14,24 +14,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from swarmbus.features.releases.records import VariableChanges
-from swarmbus.features.releases.workflows.stack.variables_record import (
-    AppVariables,
-    apply_changes,
-    fetch_variables,
-    update_variables,
-)
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.generated_secrets import collect_generated_secrets
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.variables_record import AppVariables, apply_changes, fetch_variables, update_variables
 
 _GENERATED_KEY: Final = re.compile(r"[0-9a-f]{64}|[\w-]{43}=")
 _KEY_NAME: Final = re.compile(r"SECRET_KEY|ENCRYPTION|FERNET|PEPPER|SALT")

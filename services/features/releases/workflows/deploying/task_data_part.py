@@ -7,10 +7,10 @@ from typing import ClassVar, Protocol
 
 from swarmbus.features.releases.records import HintScope, PlanAction
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -9,20 +9,18 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from swarmbus.features.releases import records
-from swarmbus.features.releases.core.attachments import describe_entry
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
     search_task_data,
     warn_about_task_data,
 )
-from swarmbus.features.releases.workflows.stack import variables_record
 from swarmbus.kit.errors import Conflict, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service
@@ -31,21 +29,18 @@ from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
+    Changes,
+    VariableChanges,
     is_app_process,
 )
+from swarmbus.kit.model.workloads.attachments import describe_entry
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.operations import variables_record
 from swarmbus.operations.context import Context
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stacks import list_app_processes, list_stack_services
 
-Changes = Mapping[str, str | None]
-"""The new value of each variable, or None to remove the variable."""
 SpecPlanner = Callable[[variables_record.AppVariables], Awaitable[Sequence[tuple[Service, ServiceSpec]]]]
 """Returns the services that a release covers, each with the spec that it has with these variables."""
-
-
-async def list_app_processes(context: Context, app: str) -> list[Service]:
-    """Return the services that run an application's code. The result is empty before the first deployment."""
-    return [each for each in await list_stack_services(context, app) if is_app_process(each.spec)]
 
 
 async def can_release(
@@ -102,7 +97,7 @@ async def release_changes(
             error.add_note("the change is stored, and takes effect with the next release")
             raise
     unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
-    previous = records.VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
+    previous = VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)
     await _update_processes(deployment, release, changes, plan_specs)
     # Without its database's address, an application may fall back to a local file.

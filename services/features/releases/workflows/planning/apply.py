@@ -11,7 +11,6 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.core.attachments import list_attachments, with_attached_network_ids
 from swarmbus.features.releases.core.steps import PROGRESS_VERBS, resolve_secret_and_config_ids
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
@@ -24,6 +23,7 @@ from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, select_f
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Stage
+from swarmbus.kit.model.workloads.attachments import list_attachments, with_attached_network_ids
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.runtime.ids import SystemIds

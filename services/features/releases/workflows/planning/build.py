@@ -13,7 +13,6 @@ from typing import IO, ClassVar, NamedTuple, Protocol, Self, TextIO
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.specs import Platform, ServiceSpec
@@ -24,6 +23,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.docker_command import run_docker
 from swarmbus.operations.images.platforms import choose_image_platform
+from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.build import ImageBuildOptions
 
 

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.services import fetch_listed_statuses
-from swarmbus.features.releases.core.chosen_port import PUBLISHED_PORT, with_chosen_port
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
@@ -44,13 +43,6 @@ from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
 from swarmbus.features.releases.workflows.stack.last_applied import get_stored_fingerprint
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.features.releases.workflows.stack.variables_record import (
-    AppVariables,
-    add_variables,
-    check_used_variables,
-    fetch_variables,
-    with_used_variables,
-)
 from swarmbus.kit import errors
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import (
@@ -65,6 +57,7 @@ from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
@@ -72,6 +65,13 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images.resolution import resolve_image_digests
 from swarmbus.operations.scaling import list_scaling_warnings
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
+from swarmbus.operations.variables_record import (
+    AppVariables,
+    add_variables,
+    check_used_variables,
+    fetch_variables,
+    with_used_variables,
+)
 from swarmbus.spec.differences import find_differences, find_file_differences
 from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.file import StackFile

@@ -12,17 +12,16 @@ from typing import NamedTuple, Protocol, cast
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.attachments import AttachmentRequest, list_attachments
 from swarmbus.features.releases.core.database_needs import DatabaseNeed, DatabaseSetup, KnownDatabase
-from swarmbus.features.releases.workflows.stack.variables_record import AppVariables, fetch_variables
-from swarmbus.features.releases.workflows.stack.versions import is_same_origin
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.specs import NetworkSpec, SecretSpec, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_same_origin
+from swarmbus.kit.model.workloads.attachments import AttachmentRequest, list_attachments
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, has_stack_prefix
 from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 from swarmbus.spec.stack.stack_part import list_service_providers

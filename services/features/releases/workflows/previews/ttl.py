@@ -1,27 +1,23 @@
-"""Reads and writes the record of when a stack expires. Used to deploy, list, and remove stacks."""
+"""Decides when a stack expires, and converts a stack with a TTL to a preview."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from swarmbus.features.releases.workflows.previews.previews import convert_to_preview, find_preview_volumes
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import get_stack_name
 from swarmbus.kit.model.retained_objects import outlives_stack
-from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.stack_expiry import (
     StackEnd,
     expires_with_stack,
-    expiry_record_name,
 )
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.stacks import list_stack_expiries
 from swarmbus.spec.stack.file import StackFile
-
-_EXPIRY_CONFIG_DATA = b"The stack goes by itself at the time that the label swarmbus.ends names.\n"
 
 
 async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tuple[StackFile, StackEnd | None]:
@@ -51,22 +47,3 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
     expiry = StackEnd(stack=file.name, at=now + ttl_s, volumes=find_preview_volumes(file, existing_volumes, known))
     others = [each for each in services if get_stack_name(each) != file.name]
     return convert_to_preview(file, others, existing_volumes, expiry), expiry
-
-
-async def record_expiry(context: Context, stack: str, expiry: StackEnd | None) -> bool:
-    """Record a stack's expiry in the cluster, or remove the record if ``expiry`` is None. Return whether it changed."""
-    known = (await list_stack_expiries(context)).get(stack)
-    if known == expiry:
-        return False
-    if expiry is None:
-        await context.client.configs.remove(expiry_record_name(stack))
-        return True
-    annotations = Annotations(name=expiry_record_name(stack), labels=expiry.labels)
-    try:
-        await context.client.configs.update(
-            expiry_record_name(stack),
-            lambda old: replace(old, annotations=replace(annotations, name=old.annotations.name)),
-        )
-    except NotFound:
-        await context.client.configs.create(ConfigSpec(annotations=annotations, data=_EXPIRY_CONFIG_DATA))
-    return True

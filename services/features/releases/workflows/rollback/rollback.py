@@ -28,7 +28,6 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, S
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
 from swarmbus.features.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
-from swarmbus.features.releases.workflows.stack.variables_record import add_variables, fetch_variables
 from swarmbus.features.releases.workflows.stack.versions import (
     PLATFORMS,
     VERSIONS,
@@ -54,6 +53,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
+from swarmbus.operations.variables_record import add_variables, fetch_variables
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.attachments import list_attachments
 from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
 from swarmbus.features.releases.records import (
     REJECTION_S,
@@ -35,6 +34,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,

@@ -22,7 +22,6 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.features.releases.workflows.rollout.steps import replace_spec, skip_canary
 from swarmbus.features.releases.workflows.rollout.transient import is_transient
-from swarmbus.features.releases.workflows.stack.variables_record import apply_changes, update_variables
 from swarmbus.kit.errors import Conflict, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.rollback_data import (
@@ -37,6 +36,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_o
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.variables_record import apply_changes, update_variables
 
 
 async def undo_steps(

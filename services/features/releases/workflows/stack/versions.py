@@ -106,17 +106,3 @@ def choose_image_tag(version: str, content: str, existing: Iterable[ServiceSpec]
 
 def _version_history(spec: ServiceSpec) -> list[str]:
     return spec.annotations.labels.get(VERSIONS, "").split()
-
-
-def is_same_origin(one: str, other: str) -> bool:
-    """Return whether two origin labels have the same repository and subdirectory, or the same host and directory."""
-    return any(a and a == b for a, b in zip(split_origin_label(one), split_origin_label(other), strict=True))
-
-
-def split_origin_label(label: str) -> tuple[str, str]:
-    """Split an origin label into its repository, which may be empty, and its location (HOST:PATH).
-
-    The two are distinguished by ``:/``, which occurs only in a location.
-    """
-    first, _, rest = label.partition(" ")
-    return ("", label) if ":/" in first or not rest else (first, rest)

@@ -14,8 +14,6 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.core.attachments import AttachmentRequest, parse_requests
-from swarmbus.features.releases.records import VariableChanges
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config
@@ -29,10 +27,12 @@ from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
     PERSISTENT_PATHS,
     VARIABLES_LABEL,
+    VariableChanges,
     format_record_name,
     parse_record_revision,
     with_app_variables,
 )
+from swarmbus.kit.model.workloads.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
 from swarmbus.spec.stack.file import StackFile
 

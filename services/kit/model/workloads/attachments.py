@@ -1,4 +1,4 @@
-"""Adds attachments to service specs, and removes them. Does no I/O.
+"""The stored forms of attachments and of their requests. Does no I/O.
 
 An *attachment* gives a service the variables, the secret, and the network that it needs to use an object that another
 feature provides. A stack file declares one with ``depends_on``. A command stores an *attachment request* among the
@@ -13,21 +13,17 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.kit.model.ids import NetworkId
-from swarmbus.kit.model.objects import Config
-from swarmbus.kit.model.specs import NetworkAttachmentConfig, SecretReference, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.typed_data.keys import ServiceKey
 from swarmbus.kit.model.typed_data.legacy_forms import RequestEntry, format_request_key, parse_request_key
-from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL, allow_secret_variables
+from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, parse_record_revision, without_app_variables
 from swarmbus.kit.model.workloads.confinement import is_confined
 
 ATTACHMENTS_LABEL: Final = "swarmbus.attached"
@@ -109,16 +105,6 @@ def parse_requests(entries: Mapping[str, str]) -> tuple[AttachmentRequest, ...]:
     )
 
 
-def list_stored_requests(configs: Iterable[Config]) -> dict[str, tuple[AttachmentRequest, ...]]:
-    """Return each stack's requests, given the variables records without their data."""
-    records = sorted(
-        (each.spec.annotations for each in configs if each.superseded_by is None), key=parse_record_revision
-    )
-    newest = {each.labels[STACK_LABEL]: each for each in records if parse_record_revision(each)}
-    names = {stack: each.labels.get(VARIABLES_LABEL, "").split() for stack, each in newest.items()}
-    return {stack: parse_requests(dict.fromkeys(own, "")) for stack, own in names.items()}
-
-
 def describe_entry(name: str) -> str:
     """Describe an entry of a variables record, which is a variable or a request."""
     if (entry := parse_request_key(name)) is None:
@@ -129,42 +115,6 @@ def describe_entry(name: str) -> str:
 def list_attachments(spec: ServiceSpec) -> tuple[Attachment, ...]:
     """Return a service's attachments. A malformed label counts as none."""
     return ATTACHMENTS.read(spec) or ()
-
-
-def list_own_variables(spec: ServiceSpec) -> set[str]:
-    """Return the names of the variables that neither an attachment nor ``swarmctl env`` gave a service."""
-    env = without_attachments(without_app_variables(spec)).task.container.env
-    return {name for name, equals, _ in (each.partition("=") for each in env) if equals}
-
-
-def add_attachment(
-    spec: ServiceSpec, attachment: Attachment, variables: Mapping[str, str], secret: SecretReference, network: str
-) -> ServiceSpec:
-    """Return the spec with another attachment. The values of ``variables`` are templates, which may use the secret."""
-    earlier = list_attachments(spec)
-    taken = list_own_variables(spec).union(*(each.variables for each in earlier))
-    added = {name: value for name, value in variables.items() if name not in taken}
-    container, networks = allow_secret_variables(spec).task.container, spec.task.networks
-    has_secret = any(
-        (x.secret_name, x.target.name) == (secret.secret_name, secret.target.name) for x in container.secrets
-    )
-    joins = bool(network) and all(each.target != network for each in networks)
-    attachment = replace(
-        attachment,
-        variables=tuple(added),
-        secret="" if has_secret else secret.target.name,
-        network=network if joins else "",
-        container_labels=tuple(sorted(container.labels.keys() - spec.task.container.labels.keys())),
-    )
-    container = replace(
-        container,
-        env=(*(f"{name}={value}" for name, value in added.items()), *container.env),
-        secrets=container.secrets if has_secret else (*container.secrets, secret),
-    )
-    if joins:
-        networks = (*networks, NetworkAttachmentConfig(target=NetworkId(network)))
-    task = replace(spec.task, container=container, networks=networks)
-    return ATTACHMENTS.write(replace(spec, task=task), (*earlier, attachment))
 
 
 def without_attachments(spec: ServiceSpec) -> ServiceSpec:
