@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
@@ -35,3 +36,15 @@ def test_release_checks_load_no_builder_planner_or_command() -> None:
     modules = subprocess.check_output((sys.executable, "-c", code), text=True).split()
     assert "swarmbus.features.applications.core.log_hints" in modules
     assert [name for name in modules if re.match(r"swarmbus.*\.(builders|packages|planning|cli)\b", name)] == []
+
+
+def test_releases_interface_does_not_grow() -> None:
+    """Extend an exported operation or type instead of exporting another helper."""
+    files = list((ROOT / "services/features/releases/interface").rglob("[!_]*.py"))
+    statements = [each for path in files for each in ast.parse(path.read_text()).body]
+    assert all(
+        isinstance(each, ast.Expr | ast.ImportFrom) or ast.unparse(each).startswith("__all__ =") for each in statements
+    )
+    imports = [each for each in statements if isinstance(each, ast.ImportFrom) and each.module != "__future__"]
+    names, sources = sum(len(each.names) for each in imports), {each.module for each in imports}
+    assert (len(files), names, len(sources)) == (7, 59, 26)

@@ -19,9 +19,8 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
     add_hidden_flag_alias,
-    add_repeatable_flag,
 )
-from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
+from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode
 from swarmbus.features.applications.core.build_hints import retrying_with
 from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.detection.procfile import PROCFILE
@@ -34,15 +33,8 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     roll_back,
 )
 from swarmbus.features.releases.interface.commands import (
-    add_deploy_wait_flags,
-    add_drop_settings_flag,
-    add_shared_plan_flags,
-    add_ttl_flag,
-    add_unset_variables_flag,
+    add_source_deploy_flags,
     create_deployment,
-    report_deployment,
-    report_outcome,
-    report_settings,
     show_plan,
 )
 from swarmbus.features.releases.interface.deploying import DeployOptions
@@ -88,16 +80,7 @@ def _add_arguments(parser: CommandParser) -> None:
         help="deploy even if a different application already has this name, and replace that application",
     )
     add_hidden_flag_alias(parser, "--take-over", "--replace")
-    add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of variables for the stack file")
-    add_unset_variables_flag(parser)
-    add_image_arguments(parser)
-    add_ttl_flag(parser)
-    add_deploy_wait_flags(parser, is_app=True)
-    add_drop_settings_flag(parser)
-    add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
-    add_hidden_flag_alias(parser, "--plan", "--dry-run")
-    add_shared_plan_flags(parser)
-    parser.set_defaults(for_dashboard=False)
+    add_source_deploy_flags(parser)
     for other in ("--dry-run", "--print"):
         parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag=other)
     for other in ("--print", "--rollback", "--to"):
@@ -161,11 +144,11 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     deployment = create_deployment(context, flags, options, is_app=True)
     if flags.rollback or flags.to:
         plan = await roll_back(deployment, Path(), flags.to or "")
-        return await report_deployment(deployment, plan.stack, context.output.print_line)
+        return await deployment.report(plan.stack, context.output.print_line)
     try:
         with retrying_with(offer.format_next_command):
             plan = await deploy_app(deployment, Path(), offer, files)
-        code = await report_outcome(deployment, plan.stack, context.output.print_line)
+        code = await deployment.report_outcome(plan.stack, context.output.print_line)
         hint = offer.format_package_hint(deployment.failures.values())
     except SwarmError as error:
         hint = offer.format_package_hint([error])
@@ -174,7 +157,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         print_error_with_hints(context.output, error)
         code = exit_code_for_error(error)
     context.output.flush()
-    await report_settings(deployment, deployment.stack)
+    await deployment.report_settings(deployment.stack)
     if reminder := offer.format_reminder(has_failed=code != CommandExitCode.OK):
         context.output.print_to_stderr(f"\n{reminder}")
     if hint:

@@ -17,7 +17,7 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag, add_repeatable_flag
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.source.directory_deploy import check_app_name
-from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment, report_deployment
+from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model.objects import Service
@@ -93,7 +93,7 @@ async def _apply_changes(context: Context, flags: argparse.Namespace, changes: C
     deployment = create_deployment(context, flags, DeployOptions(name=flags.app), is_app=True)
     if not await environment.change_variables(deployment, flags.app, changes):
         return CommandExitCode.OK
-    return await report_deployment(deployment, flags.app, context.output.print_to_stderr)
+    return await deployment.report(flags.app, context.output.print_to_stderr)
 
 
 def _add_list_arguments(parser: CommandParser) -> None:

@@ -7,8 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
-from msgspec.structs import replace
-
 from swarmbus.client.client import Client
 from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
@@ -18,14 +16,8 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.interface.stacks import (
-    AS_BEFORE,
-    DeployResult,
-    build_deploy_options,
-    build_deploy_result,
-    build_dry_run_result,
-    create_api_deployment,
-)
+from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.interface.stacks import AS_BEFORE, DeployResult, create_api_deployment
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.operations.context import ProgressCallback, StrPath, Workflow, to_absolute_paths
@@ -75,8 +67,10 @@ async def deploy_directory(
         raise InvalidArgument.at(
             "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
         )
-    options = replace(
-        build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
+    options = DeployOptions(
+        name=name or "",
+        timeout_s=timeout_s,
+        watch_s=stable_s,
         drops_settings=drop_settings,
         env_files=to_absolute_paths(env_files),
         allows_unset_variables=allow_unset_variables,
@@ -86,18 +80,24 @@ async def deploy_directory(
         take_over=replace_existing,
         wait=wait and not dry_run,
     )
-    deployment = create_api_deployment(client, options, progress, check_path=check_path, failure_action=failure_action)
+    deployment = create_api_deployment(
+        client,
+        options,
+        progress,
+        environment=environment,
+        ttl_s=ttl_s,
+        check_path=check_path,
+        failure_action=failure_action,
+    )
     if rollback:
-        return await build_deploy_result(
-            deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
-        )
+        return await deployment.build_result(await roll_back(deployment, path, "" if rollback is True else rollback))
     call = "deploy_directory(..., setup=True)"
     offer = SetupOffer(is_accepted=setup, commands=DeployCommands(call, call))
     if dry_run:
         file, _ = await load_app_directory(deployment.context, path, deployment.options, offer, is_dry_run=True)
-        return await build_dry_run_result(deployment, file, offer.planned_steps)
+        return await deployment.predict_result(file, offer.planned_steps)
     try:
-        result = await build_deploy_result(deployment, await deploy_app(deployment, path, offer))
+        result = await deployment.build_result(await deploy_app(deployment, path, offer))
     except SwarmError as error:
         if reminder := offer.format_reminder(has_failed=True):
             error.add_note(reminder)

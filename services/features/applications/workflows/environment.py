@@ -12,7 +12,7 @@ from typing import Final
 
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
-from swarmbus.features.releases.interface.deploying import Deployment, can_release, plan_variable_steps, release_changes
+from swarmbus.features.releases.interface.deploying import Deployment, predict_release, release_changes
 from swarmbus.features.releases.interface.values import ReleaseStep
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
@@ -33,7 +33,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     VariableChanges,
     is_app_process,
 )
-from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
@@ -128,13 +127,7 @@ async def predict_steps(
     if _needs_build(changes, processes):
         context.output.print_to_stderr(_NEEDS_BUILD)
         return ()
-
-    async def has_only_jobs() -> bool:
-        return all(is_unscheduled_job(each.spec) for each in processes)
-
-    if changes.keys() <= _DEPLOY_VARIABLES or not await can_release(context, app, new, has_only_jobs):
-        return ()
-    return plan_variable_steps(context, [(each, add_variables(each.spec, new)) for each in processes])
+    return () if changes.keys() <= _DEPLOY_VARIABLES else await predict_release(context, app, processes, new)
 
 
 def list_deferred_names(changes: Changes, processes: Sequence[Service]) -> list[str]:

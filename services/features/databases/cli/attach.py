@@ -103,13 +103,13 @@ async def _detach(context: Context, flags: argparse.Namespace) -> CommandExitCod
 async def _release(
     context: Context, flags: argparse.Namespace, change: Callable[[Deployment], Awaitable[bool]]
 ) -> CommandExitCode:
-    from swarmbus.features.releases.interface.commands import create_deployment, report_deployment  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.features.releases.interface.commands import create_deployment  # noqa: PLC0415 - see the module's docstring
     from swarmbus.features.releases.interface.deploying import DeployOptions  # noqa: PLC0415 - see the module's docstring
 
     deployment = create_deployment(context, flags, DeployOptions(), is_app=True)
     if not await change(deployment):
         return CommandExitCode.OK
-    return await report_deployment(deployment, deployment.stack, context.output.print_to_stderr)
+    return await deployment.report(deployment.stack, context.output.print_to_stderr)
 
 
 COMMANDS = (

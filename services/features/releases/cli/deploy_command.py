@@ -85,9 +85,38 @@ class _TerminalDeployObserver(FailurePrinter):
         return display.show
 
 
+class CommandDeployment(Deployment):
+    """A deployment whose outcome is the output and the exit code of a command."""
+
+    async def report(
+        self, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
+    ) -> CommandExitCode:
+        """Print the outcome of a deployment and the problems in its settings, and return the exit code."""
+        code = await self.report_outcome(stack, print_result, as_lines=as_lines)
+        await self.report_settings(stack)
+        return code
+
+    async def report_outcome(
+        self, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
+    ) -> CommandExitCode:
+        """Print the summary of a complete deployment, and return the exit code, which is that of the first failure."""
+        if self.is_complete:
+            print_result(await self.describe_result(stack, as_lines=as_lines))
+        return next(map(exit_code_for_error, self.failures.values()), CommandExitCode.OK)
+
+    async def report_settings(self, stack: str) -> None:
+        """Print the warnings about a server's settings, which only the next command to run may follow."""
+        note = self.context.output.print_to_stderr
+        if not self.options.wait and self.number:
+            for part in load_parts(ReleaseChecksPart):
+                await part.warn_if_unchecked(self.context, stack)
+        for line in format_reports(self.status):
+            note(line)
+
+
 def create_deployment(
     context: Context, flags: argparse.Namespace, options: DeployOptions, *, is_app: bool = False
-) -> Deployment:
+) -> CommandDeployment:
     """Return a deployment that waits and prints as the flags specify."""
     options = replace(
         options,
@@ -98,35 +127,9 @@ def create_deployment(
         rolls_back=parse_failure_action(flags.failure_action, "--failure-action"),
         quiet=flags.quiet,
     )
-    return Deployment(context, options, _TerminalDeployObserver(context.output, quiet=flags.quiet, is_app=is_app))
-
-
-async def report_deployment(
-    deployment: Deployment, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
-) -> CommandExitCode:
-    """Print the outcome of a deployment and the problems in its settings, and return the exit code."""
-    code = await report_outcome(deployment, stack, print_result, as_lines=as_lines)
-    await report_settings(deployment, stack)
-    return code
-
-
-async def report_outcome(
-    deployment: Deployment, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
-) -> CommandExitCode:
-    """Print the summary of a complete deployment, and return the exit code, which is that of the first failure."""
-    if deployment.is_complete:
-        print_result(await deployment.describe_result(stack, as_lines=as_lines))
-    return next(map(exit_code_for_error, deployment.failures.values()), CommandExitCode.OK)
-
-
-async def report_settings(deployment: Deployment, stack: str) -> None:
-    """Print the warnings about a server's settings, which only the next command to run may follow."""
-    note = deployment.context.output.print_to_stderr
-    if not deployment.options.wait and deployment.number:
-        for part in load_parts(ReleaseChecksPart):
-            await part.warn_if_unchecked(deployment.context, stack)
-    for line in format_reports(deployment.status):
-        note(line)
+    return CommandDeployment(
+        context, options, _TerminalDeployObserver(context.output, quiet=flags.quiet, is_app=is_app)
+    )
 
 
 def choose_difference_formatter(context: Context, flags: argparse.Namespace) -> DifferenceFormatter:

@@ -106,10 +106,10 @@ def _add_compose_file_arguments(parser: CommandParser) -> None:
         "--no-environment",
         help="ignore this shell's environment, and interpolate only variables from --env-file",
     )
-    add_unset_variables_flag(parser)
+    _add_unset_variables_flag(parser)
 
 
-def add_unset_variables_flag(parser: CommandParser) -> None:
+def _add_unset_variables_flag(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--allow-unset-variables",
@@ -127,8 +127,8 @@ def _add_stack_option_arguments(parser: CommandParser) -> None:
     )
     add_boolean_flag(parser, "--prune", help="remove the stack's services that are no longer in the file")
     add_image_arguments(parser)
-    add_ttl_flag(parser)
-    add_drop_settings_flag(parser)
+    _add_ttl_flag(parser)
+    _add_drop_settings_flag(parser)
     _add_dashboard_flags(parser)
     parser.add_argument("--name", metavar="NAME", help="name of the stack (alternative to the STACK argument)")
     parser.add_argument(
@@ -136,7 +136,7 @@ def _add_stack_option_arguments(parser: CommandParser) -> None:
     )
 
 
-def add_ttl_flag(parser: CommandParser) -> None:
+def _add_ttl_flag(parser: CommandParser) -> None:
     parser.add_argument(
         "--ttl",
         metavar="DURATION",
@@ -146,7 +146,7 @@ def add_ttl_flag(parser: CommandParser) -> None:
     add_hidden_flag_alias(parser, "--lives", "--ttl")
 
 
-def add_drop_settings_flag(parser: CommandParser) -> None:
+def _add_drop_settings_flag(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--drop-settings",
@@ -172,6 +172,20 @@ def _add_deploy_arguments(parser: CommandParser) -> None:
     add_boolean_flag(parser, "--dry-run", help="show what would change, as stack plan does, without deploying")
     parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag="--dry-run")
     parser.set_defaults(exit_code=False, format=None, json=False)  # Only `stack plan` has these flags.
+
+
+def add_source_deploy_flags(parser: CommandParser) -> None:
+    """Add the flags that load, plan, and release a stack that is deployed from its source directory."""
+    add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of variables for the stack file")
+    _add_unset_variables_flag(parser)
+    add_image_arguments(parser)
+    _add_ttl_flag(parser)
+    add_deploy_wait_flags(parser, is_app=True)
+    _add_drop_settings_flag(parser)
+    add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
+    add_hidden_flag_alias(parser, "--plan", "--dry-run")
+    _add_shared_plan_flags(parser)
+    parser.set_defaults(for_dashboard=False)
 
 
 def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> None:
@@ -206,10 +220,10 @@ def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> Non
 
 def _add_plan_arguments(parser: CommandParser) -> None:
     _add_stack_option_arguments(parser)
-    add_shared_plan_flags(parser)
+    _add_shared_plan_flags(parser)
 
 
-def add_shared_plan_flags(parser: CommandParser) -> None:
+def _add_shared_plan_flags(parser: CommandParser) -> None:
     """Add the flags that all plan commands share."""
     add_boolean_flag(
         parser,
@@ -290,7 +304,7 @@ def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
 
 
 async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    from swarmbus.features.releases.cli.deploy_command import create_deployment, report_deployment  # noqa: PLC0415 - loaded only to plan or deploy
+    from swarmbus.features.releases.cli.deploy_command import create_deployment  # noqa: PLC0415 - loaded only to plan or deploy
     from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources, report_rejection  # noqa: PLC0415 - loaded only to plan or deploy
 
     if flags.dry_run:
@@ -299,7 +313,7 @@ async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandE
     async with report_rejection(deployment, flags.name or flags.stack):
         sources = _read_compose_files(context, flags)
     plan = await deploy_sources(deployment, sources)
-    return await report_deployment(deployment, plan.stack, context.output.print_to_stderr, as_lines=True)
+    return await deployment.report(plan.stack, context.output.print_to_stderr, as_lines=True)
 
 
 def _add_rollback_arguments(parser: CommandParser) -> None:
@@ -309,7 +323,7 @@ def _add_rollback_arguments(parser: CommandParser) -> None:
     )
     add_boolean_flag(parser, "--prune", help="remove the services that the release doesn't have")
     add_restore_volumes_flag(parser)
-    add_drop_settings_flag(parser)
+    _add_drop_settings_flag(parser)
     add_deploy_wait_flags(parser, is_app=True)
     _add_keep_order_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show the changes and warnings without rolling back")
@@ -322,7 +336,6 @@ async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> Comma
         choose_difference_formatter,
         create_deployment,
         print_plan,
-        report_deployment,
     )
     from swarmbus.features.releases.workflows.planning.plan import format_plan  # noqa: PLC0415 - loaded only to plan or deploy
     from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack  # noqa: PLC0415 - loaded only to plan or deploy
@@ -343,7 +356,7 @@ async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> Comma
         lines = ["nothing to do"] if plan.has_no_changes else format_plan(replace(plan, effects=None), formatter)
         print_plan(context, flags, plan, lines)
         return CommandExitCode.OK
-    return await report_deployment(deployment, flags.stack, context.output.print_line)
+    return await deployment.report(flags.stack, context.output.print_line)
 
 
 async def _require_stack_services(context: Context, stack: str) -> tuple[Service, ...]:

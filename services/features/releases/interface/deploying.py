@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
-from swarmbus.features.releases.workflows.deploying.variable_changes import (
-    can_release,
-    plan_variable_steps,
-    release_changes,
-)
+from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 
 __all__ = [
     "DeployOptions",
     "Deployment",
     "SourceDeploySettings",
-    "can_release",
     "load_stack",
-    "plan_variable_steps",
+    "predict_release",
     "read_stack_file",
     "release_changes",
 ]

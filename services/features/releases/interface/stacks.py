@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases.workflows.deploy import (
-    AS_BEFORE,
-    DeployResult,
-    build_deploy_options,
-    build_deploy_result,
-    build_dry_run_result,
-    create_api_deployment,
-)
+from swarmbus.features.releases.workflows.deploy import AS_BEFORE, DeployResult, create_api_deployment
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
@@ -24,9 +17,6 @@ __all__ = [
     "AS_BEFORE",
     "DeployResult",
     "admit_plan",
-    "build_deploy_options",
-    "build_deploy_result",
-    "build_dry_run_result",
     "create_api_deployment",
     "format_plan_changes",
     "guess_stack_name",

@@ -118,8 +118,10 @@ async def deploy_stack(
     Raises DeployFailed if a service fails or rolls back, DeadlineExceeded after ``timeout_s``, InvalidArgument for an
     invalid file or option, and Conflict if another client changes a service during the deployment.
     """
-    options = replace(
-        build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
+    options = DeployOptions(
+        name=name or "",
+        timeout_s=timeout_s,
+        watch_s=stable_s,
         drops_settings=drop_settings,
         allows_unset_variables=allow_unset_variables,
         env_files=to_absolute_paths(env_files),
@@ -130,46 +132,28 @@ async def deploy_stack(
         wait=wait and not dry_run,
     )
     inline = [] if content is None else [(str(Path.cwd() / "<content>"), content)]
-    deployment = create_api_deployment(client, options, progress, check_path=check_path, failure_action=failure_action)
+    deployment = create_api_deployment(
+        client,
+        options,
+        progress,
+        environment=environment,
+        ttl_s=ttl_s,
+        check_path=check_path,
+        failure_action=failure_action,
+    )
     async with report_rejection(deployment, "" if dry_run else options.name):
         sources = [await asyncio.to_thread(read_stack_file, str(path)) for path in to_absolute_paths(files)] + inline
     if not sources:
         raise InvalidArgument.at("files", "must name a stack file", hint="pass a path, or the file's text as content")
     if not dry_run:
-        return await build_deploy_result(deployment, await deploy_sources(deployment, sources))
-    return await build_dry_run_result(deployment, await load_stack(deployment.context, sources, deployment.options))
-
-
-async def build_dry_run_result(
-    deployment: Deployment, file: StackFile, setup: Sequence[ObjectDeployStep] = ()
-) -> DeployResult:
-    """Return the changes that a deployment would make, after the steps in ``setup``."""
-    _, plan = await plan_stack(deployment.context, file, deployment.options)
-    plan = replace(plan, provided=(*setup, *plan.provided))
-    return await build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+        return await deployment.build_result(await deploy_sources(deployment, sources))
+    return await deployment.predict_result(await load_stack(deployment.context, sources, deployment.options))
 
 
 def _check_resolve_mode(mode: str) -> str:
     if mode not in {ALWAYS, CHANGED, NEVER}:
         raise InvalidArgument.at("resolve_image", f"must be {ALWAYS}, {CHANGED}, or {NEVER}", str(mode))
     return mode
-
-
-def build_deploy_options(
-    name: str | None,
-    environment: Mapping[str, str] | None,
-    ttl_s: float | None,
-    timeout_s: float | None,
-    stable_s: float | None,
-) -> DeployOptions:
-    for option, seconds in ("ttl_s", ttl_s), ("timeout_s", timeout_s), ("stable_s", stable_s):
-        if seconds is not None and not 0 <= seconds < math.inf:
-            raise InvalidArgument.at(option, "must be a finite number of seconds, and not negative", str(seconds))
-    variables, ttl = (
-        dict(os.environ if environment is None else environment),
-        None if ttl_s is None else format_duration(ttl_s),
-    )
-    return DeployOptions(name=name or "", environment=variables, ttl=ttl, timeout_s=timeout_s, watch_s=stable_s)
 
 
 class _ProgressObserver(DeploymentObserver):
@@ -186,49 +170,65 @@ class _ProgressObserver(DeploymentObserver):
         return report_progress
 
 
+class ApiDeployment(Deployment):
+    """A deployment whose outcome is a result or an exception of the Python API."""
+
+    async def build_result(self, plan: DeploymentPlan) -> DeployResult:
+        """Return the result, or raise the error if a service did not converge."""
+        for line in format_reports(self.status):
+            self.context.output.print_to_stderr(line)
+        if errors := list(self.failures.values()):
+            if isinstance(errors[0], DeadlineExceeded):
+                raise errors[0]
+            failed = DeployFailed(f"failed to deploy stack {plan.stack!r}: {'; '.join(map(str, errors))}")
+            failed.failures = self.failures
+            failed.__notes__ = [note for error in errors for note in getattr(error, "__notes__", ())]
+            raise failed
+        steps = [(each.verb, each.noun, each.name) for each in (*plan.provided, *plan.payloads)]
+        steps += [(step.verb.value, "service", step.name) for step in plan.steps]
+        changes = tuple(
+            DeployChange(action=verb, kind=kind, name=name) for verb, kind, name in steps if verb != PlanAction.LEAVE
+        )
+        services = await list_stack_services(self.context, plan.stack)
+        awaiting = self.status.awaiting_promotion
+        is_converged = self.options.wait and not awaiting
+        return DeployResult(
+            stack=plan.stack,
+            changes=changes,
+            services=services,
+            converged=is_converged,
+            awaiting_promotion=awaiting,
+            release=self.number,
+        )
+
+    async def predict_result(self, file: StackFile, setup: Sequence[ObjectDeployStep] = ()) -> DeployResult:
+        """Return the changes that a deployment would make, after the steps in ``setup``."""
+        _, plan = await plan_stack(self.context, file, self.options)
+        plan = replace(plan, provided=(*setup, *plan.provided))
+        return await self.build_result(await with_failed_jobs(self.context, plan))
+
+
 def create_api_deployment(
     client: Client,
     options: DeployOptions,
     progress: ProgressCallback | None,
     *,
+    environment: Mapping[str, str] | None,
+    ttl_s: float | None,
     check_path: str | None,
     failure_action: str,
-) -> Deployment:
-    """Return a deployment whose options include the API's arguments for the checks. Raises InvalidArgument."""
+) -> ApiDeployment:
+    """Return a deployment whose options include the API's other arguments. Raises InvalidArgument."""
+    for option, seconds in ("ttl_s", ttl_s), ("timeout_s", options.timeout_s), ("stable_s", options.watch_s):
+        if seconds is not None and not 0 <= seconds < math.inf:
+            raise InvalidArgument.at(option, "must be a finite number of seconds, and not negative", str(seconds))
     options = replace(
         options,
+        environment=dict(os.environ if environment is None else environment),
+        ttl=None if ttl_s is None else format_duration(ttl_s),
         check_path=None if check_path == AS_BEFORE else parse_check_path(check_path, "check_path"),
         rolls_back=parse_failure_action(failure_action, "failure_action"),
         resolve_image=_check_resolve_mode(options.resolve_image),
     )
     reporter = CallbackReporter(progress)
-    return Deployment(Context(client, reporter), options, _ProgressObserver(reporter))
-
-
-async def build_deploy_result(deployment: Deployment, plan: DeploymentPlan) -> DeployResult:
-    """Return the result, or raise the error if a service did not converge."""
-    for line in format_reports(deployment.status):
-        deployment.context.output.print_to_stderr(line)
-    if errors := list(deployment.failures.values()):
-        if isinstance(errors[0], DeadlineExceeded):
-            raise errors[0]
-        failed = DeployFailed(f"failed to deploy stack {plan.stack!r}: {'; '.join(map(str, errors))}")
-        failed.failures = deployment.failures
-        failed.__notes__ = [note for error in errors for note in getattr(error, "__notes__", ())]
-        raise failed
-    steps = [(each.verb, each.noun, each.name) for each in (*plan.provided, *plan.payloads)]
-    steps += [(step.verb.value, "service", step.name) for step in plan.steps]
-    changes = tuple(
-        DeployChange(action=verb, kind=kind, name=name) for verb, kind, name in steps if verb != PlanAction.LEAVE
-    )
-    services = await list_stack_services(deployment.context, plan.stack)
-    awaiting = deployment.status.awaiting_promotion
-    is_converged = deployment.options.wait and not awaiting
-    return DeployResult(
-        stack=plan.stack,
-        changes=changes,
-        services=services,
-        converged=is_converged,
-        awaiting_promotion=awaiting,
-        release=deployment.number,
-    )
+    return ApiDeployment(Context(client, reporter), options, _ProgressObserver(reporter))

@@ -43,7 +43,7 @@ SpecPlanner = Callable[[variables_record.AppVariables], Awaitable[Sequence[tuple
 """Returns the services that a release covers, each with the spec that it has with these variables."""
 
 
-async def can_release(
+async def _can_release(
     context: Context, app: str, variables: variables_record.AppVariables, has_only_jobs: Callable[[], Awaitable[bool]]
 ) -> bool:
     """Return whether a release can apply the variables before the next deployment. Otherwise, print the reason."""
@@ -65,6 +65,19 @@ async def can_release(
     return not pending
 
 
+async def predict_release(
+    context: Context, app: str, processes: Sequence[Service], variables: variables_record.AppVariables
+) -> tuple[records.ReleaseStep, ...]:
+    """Return the steps that would give the processes these variables, or none if those wait for a deployment."""
+
+    async def has_only_jobs() -> bool:
+        return all(is_unscheduled_job(each.spec) for each in processes)
+
+    if not await _can_release(context, app, variables, has_only_jobs):
+        return ()
+    return _plan_steps(context, [(x, variables_record.add_variables(x.spec, variables)) for x in processes])
+
+
 async def release_changes(
     deployment: Deployment,
     app: str,
@@ -83,7 +96,7 @@ async def release_changes(
     async def has_only_jobs() -> bool:
         return all(is_unscheduled_job(each.spec) for each, _ in await plan_specs(old))
 
-    if not await can_release(context, app, await variables_record.fetch_variables(context.client, app), has_only_jobs):
+    if not await _can_release(context, app, await variables_record.fetch_variables(context.client, app), has_only_jobs):
         return False
     processes = await list_app_processes(context, app)
     unsaved = [each for each in await search_task_data(context, processes) if each.is_in_running_task]
@@ -129,7 +142,7 @@ async def _update_processes(
         variables, number = await variables_record.fetch_variables(context.client, app), deployment.number
         planned = await plan_specs(variables)
         steps, built = (
-            plan_variable_steps(context, planned),
+            _plan_steps(context, planned),
             {each.name for each, spec in planned if is_app_process(spec)},
         )
         try:
@@ -182,9 +195,7 @@ def _check_stored(app: str, variables: variables_record.AppVariables, changes: C
         raise error
 
 
-def plan_variable_steps(
-    context: Context, planned: Sequence[tuple[Service, ServiceSpec]]
-) -> tuple[records.ReleaseStep, ...]:
+def _plan_steps(context: Context, planned: Sequence[tuple[Service, ServiceSpec]]) -> tuple[records.ReleaseStep, ...]:
     """Give each process its new spec: first the one-time jobs, which must succeed, and then the others."""
     processes, specs = [each for each, _ in planned], {each.name: spec for each, spec in planned}
     others = [each for each in processes if not is_unscheduled_job(each.spec)]
