@@ -12,7 +12,7 @@ import pytest
 from tests.support.paths import ROOT
 
 LANGUAGE = re.compile(
-    r"""(?x)\bGo\b|\bExpress\b|(?i:(?<![a-z])(?:
+    r"""(?x)\bGo\b|\bExpress\b|ALLOWED_HOSTS|(?i:(?<![a-z])(?:
         python(?!\ API|-workflows|3",\ "-m")|pip|django|flask|fastapi|starlette|werkzeug|gunicorn|uvicorn|sqlalchemy|alembic
         |node\.?js|p?npm|yarn|prisma|golang|ruby|rails|php|java|procfile|sqlite
     )(?![a-z]))"""
@@ -26,7 +26,9 @@ def test_releases_name_no_language_or_framework() -> None:
     assert [f"{path.relative_to(ROOT)}: {name}" for path in files for name in LANGUAGE.findall(path.read_text())] == []
 
 
-@pytest.mark.parametrize("text", ["may_run_django", "PYTHON_VERSION", "a Node.js server", "a Go module"])
+@pytest.mark.parametrize(
+    "text", ["may_run_django", "PYTHON_VERSION", "ALLOWED_HOSTS", "a Node.js server", "a Go module"]
+)
 def test_language_check_detects_identifiers_and_prose(text: str) -> None:
     assert LANGUAGE.search(text)
 

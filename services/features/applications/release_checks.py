@@ -10,6 +10,8 @@ PART = ReleaseChecksPart(
     has_settings=lambda spec, plan: app_settings.may_run_django(spec, is_built=spec.annotations.name in plan.built),
     check_settings=settings_check.check_settings,
     warn_if_unchecked=settings_check.warn_if_unchecked,
+    host_setting="ALLOWED_HOSTS",
+    has_allowed_hosts=lambda spec: bool(allowed_hosts.find_allowed_hosts(spec)),
     has_host_error_page=error_pages.has_host_error_page,
     list_host_hints=allowed_hosts.list_host_hints,
     list_port_hints=log_hints.list_fixed_port_hints,

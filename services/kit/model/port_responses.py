@@ -7,7 +7,6 @@ from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from swarmbus.kit.model.published_addresses import PublishedAddress
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Protocol, ProxyVersion
 
 _NOT_READY: Final = frozenset({HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
@@ -87,12 +86,6 @@ class HttpResult(NamedTuple):
         if not self.path:
             return f"{'a connection failed' if self.is_conclusive else 'the port was not checked'}: {self.detail}"
         return f"GET {self.path} {'got no response' if self.is_conclusive else 'was not checked'}: {self.detail}"
-
-
-def find_allowed_hosts(spec: ServiceSpec) -> dict[str, str]:
-    """Return the variables that list the hosts that an application allows, unless they are empty."""
-    variables = {name: value for name, _, value in (each.partition("=") for each in spec.task.container.env)}
-    return {name: value for name, value in variables.items() if name.endswith("ALLOWED_HOSTS") and value}
 
 
 def can_request(address: PublishedAddress) -> bool:

@@ -11,7 +11,7 @@ from swarmbus.features.applications.workflows.checks.settings_check import fetch
 from swarmbus.features.releases.interface.rollout import SettingsTarget
 from swarmbus.features.releases.interface.values import ReleasePlan
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.port_responses import find_allowed_hosts
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.operations.context import Context
 
@@ -44,3 +44,9 @@ def _append_host(hosts: str, host: str) -> str:
         return f"{found[1]},{found[2]}{host}{found[2]}]"
     separator = " " if " " in hosts and "," not in hosts else ","
     return f"{hosts}{separator}{host}" if hosts else host
+
+
+def find_allowed_hosts(spec: ServiceSpec) -> dict[str, str]:
+    """Return the variables that list the hosts that an application allows, unless they are empty."""
+    variables = {name: value for name, _, value in (each.partition("=") for each in spec.task.container.env)}
+    return {name: value for name, value in variables.items() if name.endswith("ALLOWED_HOSTS") and value}

@@ -30,6 +30,7 @@ from swarmbus.features.releases.core.rollout.events import Action, Event, Note, 
 from swarmbus.features.releases.core.rollout.failures import encode_error
 from swarmbus.features.releases.core.rollout.pacing import Pacing
 from swarmbus.features.releases.core.rollout.phases import Phase
+from swarmbus.features.releases.core.rollout.ports import HostRules
 from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.core.rollout.service import ServiceRelease
 from swarmbus.features.releases.core.rollout.service_states import (
@@ -67,6 +68,7 @@ class ReleaseMachine:
         *,
         verifies: bool = True,
         has_settings: Callable[[ServiceSpec, ReleasePlan], bool] = lambda *_: False,
+        hosts: HostRules | None = None,
     ) -> None:
         self._plan = plan
         self._status = self._saved = status
@@ -74,7 +76,7 @@ class ReleaseMachine:
         self._verifies = verifies
         self._has_settings = has_settings
         self._out: list[Action] = []
-        self.stack = StackProgress(plan, precedent, self._out)
+        self.stack = StackProgress(plan, precedent, self._out, hosts or HostRules())
         first: dict[ReleaseState, Phase] = {
             ReleaseState.AWAITING_PROMOTION: phases.AwaitingPromotion(),
             ReleaseState.DEPLOYING: phases.Measuring(EarlierRuns(plan)),

@@ -7,9 +7,9 @@ problem is a warning. A check is repeated until its deadline, and only its last 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,13 +28,21 @@ from swarmbus.kit.model.port_responses import (
     RETRY_S,
     HttpResult,
     Reach,
-    find_allowed_hosts,
 )
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
+from swarmbus.kit.model.specs import ServiceSpec
 
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
 _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
+
+
+class HostRules(NamedTuple):
+    """How applications restrict the host names that they serve."""
+
+    settings: tuple[str, ...] = ()
+    """The names of the usual settings, for a hint."""
+    has_allowed_hosts: Callable[[ServiceSpec], bool] = lambda _: False
 
 
 class _Port:
@@ -65,11 +73,13 @@ class PortChecks:
         plan: ReleasePlan,
         before: Mapping[int, Reach],
         *,
+        hosts: HostRules,
         is_new: bool,
         had_rejected_host: bool = False,
     ) -> None:
         self._service = service
         self._plan = plan
+        self._hosts = hosts
         self._is_new = is_new
         self._had_rejected_host = had_rejected_host
         self._addresses = list(list_published_addresses(service, nodes, plan.public_hosts))
@@ -160,7 +170,7 @@ class PortChecks:
         if port.result.allows_node_address and (self._had_rejected_host or _HOST_NAME.fullmatch(port.address.host)):
             return False  # The visitors may use the node's address, and the host may serve only to administer it.
         if port.result.rejected_host:
-            return self._is_new and _must_allow_host(port.address, self._service, self._plan)
+            return self._is_new and _must_allow_host(port.address, self._service, self._plan, self._hosts)
         return port.result.is_error and port.result.reach in self._list_fatal(port)
 
     def _list_fatal(self, port: _Port) -> set[Reach]:
@@ -197,7 +207,7 @@ class PortChecks:
             is_good = result.is_accepted or 0 < result.status < HTTPStatus.BAD_REQUEST
             is_old = result.is_error and port.before == result.reach
             yield f"{'' if is_good else 'warning: '}{self._describe(port)}{', as before this release' if is_old else ''}"
-            yield from _list_hints(port.address, result, is_old=is_old)
+            yield from _list_hints(port.address, result, self._hosts, is_old=is_old)
 
     def list_addresses(self) -> Iterator[PublishedAddress]:
         """Yield the service's addresses, with the results of their checks."""
@@ -218,20 +228,21 @@ class PortChecks:
         )
 
 
-def _list_hints(address: PublishedAddress, result: HttpResult, *, is_old: bool) -> Iterator[str]:
+def _list_hints(address: PublishedAddress, result: HttpResult, hosts: HostRules, *, is_old: bool) -> Iterator[str]:
     if result.needs_https:
         yield f"warning: {address.service} requires HTTPS, so browsers can't open it on this port"
         yield "  hint: publish it on port 443 with `x-ingress: {host: NAME, tls: auto}` in a stack file"
     if result.status == HTTPStatus.BAD_REQUEST or result.rejected_host:
         host = address.host.removeprefix("*")  # Lists of allowed hosts write a wildcard as a leading dot.
-        yield f"  hint: if the application restricts host names (ALLOWED_HOSTS), allow {host}"
+        settings = f" ({', '.join(hosts.settings)})" if hosts.settings else ""
+        yield f"  hint: if the application restricts host names{settings}, allow {host}"
     if result.is_error and not is_old:
         if result.reach is Reach.REFUSED:
             yield f"  hint: check that it listens on port {address.port.target_port}; in a container, not only on 127.0.0.1"
         yield "  hint: if this result is expected, set `x-verify: PATH` or `x-verify: none` for the service"
 
 
-def _must_allow_host(address: PublishedAddress, service: Service, plan: ReleasePlan) -> bool:
+def _must_allow_host(address: PublishedAddress, service: Service, plan: ReleasePlan, hosts: HostRules) -> bool:
     """Return whether an application must allow the host of an address.
 
     It may reject a node's address if a port's options or a variable name the hosts that its visitors use. It may also
@@ -241,4 +252,4 @@ def _must_allow_host(address: PublishedAddress, service: Service, plan: ReleaseP
         return False
     has_name = any(_HOST_NAME.fullmatch(each.host) for each in list_published_addresses(service, ()))
     is_own_name = bool(_HOST_NAME.fullmatch(address.host)) and not address.node_address
-    return is_own_name or not (has_name or find_allowed_hosts(service.spec))
+    return is_own_name or not (has_name or hosts.has_allowed_hosts(service.spec))

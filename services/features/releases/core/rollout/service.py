@@ -15,7 +15,7 @@ from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.core.rollout.crashes import CrashCount
 from swarmbus.features.releases.core.rollout.events import Action, Note, Resume, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, TaskFailure
-from swarmbus.features.releases.core.rollout.ports import PortChecks
+from swarmbus.features.releases.core.rollout.ports import HostRules, PortChecks
 from swarmbus.features.releases.core.rollout.service_states import (
     Baseline,
     Checks,
@@ -81,13 +81,14 @@ class OtherServices(Struct, frozen=True, kw_only=True):
 class ServiceRelease:
     """One service, from its step to its verdict. ``observe`` appends the resulting actions to ``out``."""
 
-    def __init__(self, step: ReleaseStep, plan: ReleasePlan, out: list[Action]) -> None:
+    def __init__(self, step: ReleaseStep, plan: ReleasePlan, out: list[Action], hosts: HostRules) -> None:
         self.step = step
         self.name = step.name
         self.state: ServiceState = Pending()
         self.request: Resume | None = None
         """The request that the last snapshot calls for, until it is sent."""
         self._plan = plan
+        self._hosts = hosts
         self._out = out
 
     @property
@@ -465,6 +466,7 @@ class ServiceRelease:
                 nodes,
                 self._plan,
                 baseline.ports,
+                hosts=self._hosts,
                 is_new=baseline.is_new,
                 had_rejected_host=baseline.had_rejected_host,
             )
@@ -520,7 +522,12 @@ class ServiceRelease:
         service, (_, tasks) = snapshot.services[self.name], self._read_tasks(state.version, snapshot)
         if state.ports is None:
             state.ports = PortChecks(
-                service, list(snapshot.nodes.values()), self._plan, state.version.baseline.ports, is_new=False
+                service,
+                list(snapshot.nodes.values()),
+                self._plan,
+                state.version.baseline.ports,
+                hosts=self._hosts,
+                is_new=False,
             )
         targets = _list_targets(snapshot, tasks)
         self._out += state.ports.plan_probes(now, targets, state.converged_at)

@@ -21,6 +21,7 @@ from swarmbus.features.releases.core.rollout.events import (
 )
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, StartupFailed, is_broken
 from swarmbus.features.releases.core.rollout.ownership import find_foreign_change
+from swarmbus.features.releases.core.rollout.ports import HostRules
 from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.core.rollout.service import OtherServices, ServiceRelease, is_reachable
 from swarmbus.features.releases.core.rollout.service_states import (
@@ -64,8 +65,9 @@ _SETTLED_UPDATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLE
 class StackProgress:
     """The state of each service of a release. The resulting actions are appended to ``out``."""
 
-    def __init__(self, plan: ReleasePlan, precedent: Precedent, out: list[Action]) -> None:
+    def __init__(self, plan: ReleasePlan, precedent: Precedent, out: list[Action], hosts: HostRules) -> None:
         self._plan = plan
+        self._hosts = hosts
         self._precedent = precedent
         self._out = out
         self._changed = plan.changed
@@ -74,7 +76,7 @@ class StackProgress:
         self._waived: set[str] = set()
         """The backing services that a release job no longer waits for."""
         self._announced: set[str] = set()
-        self.services = {step.name: ServiceRelease(step, plan, out) for step in plan.all_steps}
+        self.services = {step.name: ServiceRelease(step, plan, out, hosts) for step in plan.all_steps}
         self.superseded = frozenset[str]()
         self.errors: dict[str, SwarmError] = {}
         """The error of each service that failed, in the order in which they were detected."""
@@ -376,7 +378,9 @@ class StackProgress:
     def restore(self, restored: Sequence[Service], status: ReleaseStatus, since: float) -> None:
         """Follow only the services that are returning to their previous version."""
         steps = {name: each.step for name, each in self.services.items()}
-        self.services = {each.name: ServiceRelease(steps[each.name], self._plan, self._out) for each in restored}
+        self.services = {
+            each.name: ServiceRelease(steps[each.name], self._plan, self._out, self._hosts) for each in restored
+        }
         self.errors, self._display = {}, ProgressQueue(self._out)
         for service in restored:
             baseline = Baseline(ports=list_previous_results(self._plan, status, service.name))

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
+from swarmbus.features.releases.core.rollout.ports import HostRules
 from swarmbus.features.releases.records import HintScope, ReleasePlan, SettingsReport
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.ids import TaskId
@@ -27,6 +28,10 @@ class ReleaseChecksPart(FeaturePart, frozen=True, kw_only=True):
     """Reports the settings that running servers have loaded. It never fails a release."""
     warn_if_unchecked: Callable[[Context, str], Awaitable[None]]
     """Called with the stack's name if a command returns before ``check_settings`` has run."""
+    host_setting: str
+    """The name of the usual setting that lists the hosts that an application allows."""
+    has_allowed_hosts: Callable[[ServiceSpec], bool]
+    """Returns whether a service's variables list those hosts. Does no I/O."""
     has_host_error_page: Callable[[Client, TaskId, PublishedAddress], Awaitable[bool]]
     """Returns whether a task sends a known page for a Host header that it doesn't allow."""
     list_host_hints: Callable[[Context, SettingsTarget, str, ReleasePlan], Awaitable[Iterable[str]]]
@@ -52,3 +57,10 @@ async def check_settings(
         own = [each for each in targets if part.has_settings(each.service.spec, plan)]
         reports += await part.check_settings(context, own, plan.hint_scope)
     return tuple(reports)
+
+
+def load_host_rules() -> HostRules:
+    parts = load_parts(ReleaseChecksPart)
+    return HostRules(
+        tuple(part.host_setting for part in parts), lambda spec: any(part.has_allowed_hosts(spec) for part in parts)
+    )

@@ -15,7 +15,7 @@ from swarmbus.features.releases.core.rollout.machine import ReleaseMachine
 from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.records import ReleasePlan, ReleaseStatus
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs
-from swarmbus.features.releases.workflows.rollout.checks_part import check_settings, has_settings
+from swarmbus.features.releases.workflows.rollout.checks_part import check_settings, has_settings, load_host_rules
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
@@ -63,7 +63,12 @@ class Rollout:
     async def run(self, *, verifies: bool = True) -> None:
         """Save the outcome as the status. Raises an error if the cluster doesn't respond."""
         machine = ReleaseMachine(
-            self._plan, self._status, self._others.precedent, verifies=verifies, has_settings=has_settings
+            self._plan,
+            self._status,
+            self._others.precedent,
+            verifies=verifies,
+            has_settings=has_settings,
+            hosts=load_host_rules(),
         )
         names, event = [step.name for step in self._plan.all_steps], None
         async with TaskOwner("probes") as owner:
