@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from swarmbus.client.api_part import load_public_name
+from swarmbus.client.api_part import list_public_names, load_public_name
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.build import service_spec
 from swarmbus.client.client import Client
@@ -168,6 +168,8 @@ __all__ = [
     "set_database_availability",
     "switch_over_database",
 ]
+if not TYPE_CHECKING:  # Type checkers need the literal list, but an installation can lack a feature.
+    __all__[:] = sorted({*(globals().keys() & __all__), "ProgressEvent", *list_public_names()})
 
 
 def __getattr__(name: str) -> object:

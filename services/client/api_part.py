@@ -18,6 +18,11 @@ class ApiPart(FeaturePart, frozen=True, kw_only=True):
     """The names that ``from swarmbus import …`` provides."""
 
 
+def list_public_names() -> list[str]:
+    """Return the names that the registered features add to the public API."""
+    return [name for part in load_parts(ApiPart) for name in part.public_names]
+
+
 def load_public_name(name: str) -> object | None:
     """Return the object that a feature adds to the public API under this name, if any."""
     paths = [part.public_names[name] for part in load_parts(ApiPart) if name in part.public_names]

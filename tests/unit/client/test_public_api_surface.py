@@ -45,7 +45,7 @@ def test_package_exports_match_all_list() -> None:
     statements = ast.walk(ast.parse(inspect.getsource(swarmbus.public)))
     imports = [each for each in statements if isinstance(each, ast.ImportFrom) and each.module.startswith("swarmbus")]
     sources = {alias.name: importlib.import_module(each.module) for each in imports for alias in each.names}
-    del sources["add_old_module_names"], sources["load_public_name"]
+    del sources["add_old_module_names"], sources["list_public_names"], sources["load_public_name"]
     assert set(sources) == set(EXPORTED)
     assert all(getattr(swarmbus, name) is getattr(module, name) for name, module in sources.items())
     assert sorted(EXPORTED) == EXPORTED
@@ -56,6 +56,13 @@ def test_importing_client_does_not_import_workflows() -> None:
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert "swarmbus.public" in modules
     assert "swarmbus.operations" not in modules
+
+
+def test_star_import_provides_only_names_of_registered_features() -> None:
+    code = "import swarmbus.kit.features as f; f.FEATURES = ('volume_moves',); from swarmbus import *; print(*dir())"
+    names = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
+    assert {"Client", "NobodyListens", "ProgressEvent", "move_volume"} <= names
+    assert names.isdisjoint({"deploy_stack", "create_database"})
 
 
 def test_every_public_name_is_documented() -> None:
