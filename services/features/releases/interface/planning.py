@@ -9,8 +9,6 @@ from swarmbus.features.releases.workflows.planning.providers import (
     DatabaseSetupPlan,
     ProviderPlan,
     StackState,
-    fetch_stack_state,
-    list_attached_variables,
     load_setup_provider,
 )
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
@@ -26,7 +24,5 @@ __all__ = [
     "StackState",
     "TaskDataPart",
     "choose_image_tag",
-    "fetch_stack_state",
-    "list_attached_variables",
     "load_setup_provider",
 ]

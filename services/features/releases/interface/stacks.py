@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploy import AS_BEFORE, DeployResult, create_api_deployment
-from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
@@ -18,7 +17,6 @@ __all__ = [
     "DeployResult",
     "admit_plan",
     "create_api_deployment",
-    "format_plan_changes",
     "guess_stack_name",
     "has_only_failed",
     "report_rejection",

@@ -42,12 +42,7 @@ from swarmbus.features.applications.workflows.source.package_hints import (
 )
 from swarmbus.features.applications.workflows.source.setup_state import collect_environment, fetch_app_state
 from swarmbus.features.releases.interface.deploying import DeployOptions, SourceDeploySettings
-from swarmbus.features.releases.interface.planning import (
-    DeploymentPlan,
-    StackState,
-    fetch_stack_state,
-    load_setup_provider,
-)
+from swarmbus.features.releases.interface.planning import DeploymentPlan, StackState, load_setup_provider
 from swarmbus.features.releases.interface.stacks import admit_plan, with_expiry
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
@@ -211,7 +206,7 @@ async def _plan(
         argv = (*spec.task.container.command, *spec.task.container.args)
         commands[spec.annotations.name.removeprefix(f"{file.name}_")] = extract_shell_line(argv) or " ".join(argv)
     existing = await list_stack_services(context, file.name)
-    stack = await fetch_stack_state(context, file, existing, is_preview=options.ttl is not None)
+    stack = await StackState.fetch(context, file, existing, is_preview=options.ttl is not None)
     environment = collect_environment(file, stack, commands)
     manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
     source = await asyncio.to_thread(_find_source, directory, file)

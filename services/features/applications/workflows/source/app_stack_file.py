@@ -27,7 +27,7 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
 )
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
-from swarmbus.features.releases.interface.planning import list_attached_variables
+from swarmbus.features.releases.interface.planning import StackState
 from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.kit.errors import (
     InvalidArgument,
@@ -145,7 +145,7 @@ async def apply_app_manifest(
         )
     # A manifest's default would take precedence over an attachment, and a required variable would seem to be missing.
     attached = {name for each in existing for found in list_attachments(each.spec) for name in found.variables}
-    attached |= list_attached_variables(file, stored)
+    attached |= StackState(file.name, {}, stored).list_attached_variables(file)
     manifest = manifest._replace(variables=tuple(each for each in manifest.variables if each.name not in attached))
     deployed = [each.spec for each in existing if is_app_process(each.spec)]
     if generated := [each.name for each in manifest.variables if each.is_generated]:

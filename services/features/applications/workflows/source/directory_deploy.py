@@ -43,7 +43,6 @@ from swarmbus.features.releases.interface.deploying import (
 )
 from swarmbus.features.releases.interface.planning import DeploymentPlan, Programs
 from swarmbus.features.releases.interface.stacks import (
-    format_plan_changes,
     guess_stack_name,
     report_rejection,
     roll_back_stack,
@@ -196,7 +195,7 @@ def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
     return error
 
 
-def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, programs: Programs) -> list[str]:
+def _format_deploy_summary(file: StackFile, source: str, programs: Programs) -> list[str]:
     summaries = [summary for each in programs.values() for summary in each.summaries]
     lines = [f"warning: {warning}" for each in programs.values() for warning in each.warnings]
     native = sum(each.folder is not None for each in file.builds.values())
@@ -204,7 +203,6 @@ def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, p
     return [
         *lines,
         format_app_summary(file.name, source, native, others, summaries),
-        *format_plan_changes(plan, has_unbuilt_images=native < len(file.builds)),
     ]
 
 

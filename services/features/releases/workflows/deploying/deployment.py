@@ -25,7 +25,7 @@ from swarmbus.features.releases.records import (
     check_is_latest,
     pack_plan,
 )
-from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result
+from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
@@ -86,8 +86,8 @@ class SourceDeploySettings(NamedTuple):
 
     source: str
     """The origin and version of the source code, for the release history."""
-    describe: Callable[[DeploymentPlan, Programs], Sequence[str]]
-    """Returns the summary lines that are shown before the upload, instead of a message for each step. It may block."""
+    describe: Callable[[Programs], Sequence[str]]
+    """Returns the summary lines that are shown before the plan's changes and the upload. It may block."""
     hint_scope: HintScope = HintScope()
 
 
@@ -161,10 +161,7 @@ class Deployment:
                 replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
             )
             if app is not None:
-                for line in await asyncio.to_thread(
-                    app.describe, await apply.with_failed_jobs(context, plan), programs
-                ):
-                    note(line)
+                await self._print_summary(file, app, plan, programs)
             services = await build_and_push(context, file.builds, file.services, programs, self.observer.build_log)
         file = replace(file, services=services)
         if file.builds or app is not None:
@@ -220,6 +217,16 @@ class Deployment:
         if self.options.follows is not None:
             with suppress(Unimplemented):
                 check_is_latest(self.options.follows, await self.context.client.releases.list(stack))
+
+    async def _print_summary(
+        self, file: StackFile, app: SourceDeploySettings, plan: DeploymentPlan, programs: Programs
+    ) -> None:
+        plan = await apply.with_failed_jobs(self.context, plan)
+        changes = format_plan_changes(
+            plan, has_unbuilt_images=any(each.folder is None for each in file.builds.values())
+        )
+        for line in (*await asyncio.to_thread(app.describe, programs), *changes):
+            self.context.output.print_to_stderr(line)
 
     async def _check_preconditions(self, file: StackFile) -> None:
         await self.check_is_current(file.name)

@@ -39,6 +39,19 @@ class StackState(NamedTuple):
     inherited: AppVariables = AppVariables()
     """For a preview, the original's requests. The preview gets objects of its own in their place."""
 
+    @classmethod
+    async def fetch(
+        cls, context: Context, file: StackFile, existing: Iterable[Service], *, is_preview: bool
+    ) -> StackState:
+        variables = await fetch_variables(context.client, file.name)
+        inherited = await _fetch_inherited_requests(context, file) if is_preview else AppVariables()
+        return cls(file.name, {each.name: each.spec for each in existing}, variables, is_preview, inherited)
+
+    def list_attached_variables(self, file: StackFile) -> set[str]:
+        """Return the names of the variables that the file's attachments and the stored requests will set."""
+        providers = _load_providers(self, (), {each.noun for each in file.provided})
+        return {name for each in providers for name in each.list_variables(file, self.variables.requests)}
+
 
 class ProviderPlan(NamedTuple):
     """A feature's part of a deployment."""
@@ -104,19 +117,6 @@ def load_setup_provider() -> SetupProvider | None:
     """Return the feature that creates databases, or None if this installation lacks it."""
     names = (each.app_setup for each in list_service_providers() if each.app_setup)
     return next((cast("SetupProvider", import_module(name)) for name in names), None)
-
-
-async def fetch_stack_state(
-    context: Context, file: StackFile, existing: Iterable[Service], *, is_preview: bool
-) -> StackState:
-    variables = await fetch_variables(context.client, file.name)
-    inherited = await _fetch_inherited_requests(context, file) if is_preview else AppVariables()
-    return StackState(file.name, {each.name: each.spec for each in existing}, variables, is_preview, inherited)
-
-
-def list_attached_variables(file: StackFile, variables: AppVariables) -> set[str]:
-    providers = _load_providers(StackState(file.name, {}, variables), (), {each.noun for each in file.provided})
-    return {name for each in providers for name in each.list_variables(file, variables.requests)}
 
 
 async def plan_provided_services(
