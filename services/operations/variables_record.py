@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
@@ -32,7 +33,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     parse_record_revision,
     with_app_variables,
 )
-from swarmbus.kit.model.workloads.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
 from swarmbus.spec.stack.file import StackFile
 

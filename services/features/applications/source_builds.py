@@ -21,11 +21,11 @@ from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
 from swarmbus.features.releases.interface.planning import PackagedApp, SourceBuildsPart, choose_image_tag
 from swarmbus.features.releases.interface.values import HintScope
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax import image_names
-from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context

@@ -15,8 +15,8 @@ from swarmbus.features.releases.records import (
     get_release_stack,
     is_same_deployment,
 )
+from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
 from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
-from swarmbus.kit.model.workloads.attachments import ATTACHMENTS_LABEL
 from swarmbus.kit.state.view import StoreView
 
 

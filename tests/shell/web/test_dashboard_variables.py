@@ -14,7 +14,7 @@ from swarmbus.features.applications import task_data
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.data import saved_databases
 from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
-from swarmbus.kit.model.workloads.attachments import AttachmentRequest
+from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import PRIVILEGED_STACK, deploy, effective_env, store, with_client
 from tests.shell.web.test_dashboard_permissions import TOKEN, fetch

@@ -13,9 +13,9 @@ from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
 from swarmbus.features.releases.records import HintScope
+from swarmbus.kit.model.attachments import Attachment
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.kit.model.workloads.attachments import Attachment
 from swarmbus.spec.stack.file import parse_stack_files
 
 (BARE,) = parse_stack_files([("stack.yaml", "services: {web: {x-driver: process, command: a}}")], "shop", {}).services

@@ -22,18 +22,18 @@ from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
-from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.validation.secret_variables import find_referenced_secrets
-from swarmbus.kit.model.validation.validate import validate_service_spec
-from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.kit.model.workloads.attachments import (
+from swarmbus.kit.model.attachments import (
     ATTACHMENTS_LABEL,
     Attachment,
     AttachmentRequest,
     parse_requests,
     without_attachments,
 )
+from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.validation.secret_variables import find_referenced_secrets
+from swarmbus.kit.model.validation.validate import validate_service_spec
+from swarmbus.kit.model.workloads.app_variables import with_app_variables
 from swarmbus.spec.stack.file import parse_stack_files
 
 

@@ -20,11 +20,11 @@ from swarmbus.features.applications.workflows.source.directory_deploy import che
 from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, NotFound
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process
-from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.spec.error_collector import ErrorCollector

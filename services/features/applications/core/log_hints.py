@@ -18,6 +18,7 @@ from swarmbus.features.applications.detection.needs.variable_names import (
 )
 from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, DatabaseKind
 from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScope
+from swarmbus.kit.model.attachments import Attachment, list_attachments
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import (
@@ -27,7 +28,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     RELEASE_COMMAND,
     VARIABLES_LABEL,
 )
-from swarmbus.kit.model.workloads.attachments import Attachment, list_attachments
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 
 LINE_LENGTH_MAX: Final = 1000

@@ -21,11 +21,11 @@ from swarmbus.features.applications.workflows.data.unsaved_databases import prin
 from swarmbus.features.releases.interface.deploying import Deployment
 from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges, is_app_process
-from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
 from swarmbus.operations.admin_only import fetch_admin_only

@@ -24,19 +24,19 @@ from swarmbus.features.databases.core.specs import build_attachment
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
-from swarmbus.kit.model.ids import NetworkId, SecretId
-from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
-from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
-from swarmbus.kit.model.specs import FileTarget, NetworkAttachmentConfig, SecretReference, ServiceSpec
-from swarmbus.kit.model.validation.secret_variables import allow_secret_variables
-from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
-from swarmbus.kit.model.workloads.attachments import (
+from swarmbus.kit.model.attachments import (
     ATTACHMENTS,
     Attachment,
     AttachmentRequest,
     list_attachments,
     without_attachments,
 )
+from swarmbus.kit.model.ids import NetworkId, SecretId
+from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
+from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
+from swarmbus.kit.model.specs import FileTarget, NetworkAttachmentConfig, SecretReference, ServiceSpec
+from swarmbus.kit.model.validation.secret_variables import allow_secret_variables
+from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
 
 
 class Privileges(Protocol):

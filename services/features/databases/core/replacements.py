@@ -8,9 +8,9 @@ from typing import Final
 from swarmbus.features.databases.core.declarations import DeclaredDatabase
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.databases import POSTGRESQL, recognize_database
-from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.writers import locate_database, map_written_data
 
 _RECOGNIZED_AS: Final = {Engine.POSTGRES: POSTGRESQL, Engine.VALKEY: "Redis"}

@@ -22,9 +22,9 @@ from swarmbus.features.databases.workflows.stack_plan import list_written_object
 from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed, DatabaseSetup, KnownDatabase
 from swarmbus.features.releases.interface.planning import DatabaseSetupPlan, StackState
 from swarmbus.kit.errors import Conflict, InvalidArgument
+from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.attachments import AttachmentRequest
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile

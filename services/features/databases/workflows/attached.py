@@ -8,10 +8,10 @@ from swarmbus.features.databases.core.declarations import NOUN
 from swarmbus.features.databases.core.definitions import list_attached_services
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Config, Service, get_stack_name
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, parse_record_revision
-from swarmbus.kit.model.workloads.attachments import AttachmentRequest, parse_requests
 from swarmbus.operations.context import Context
 
 Requests = Mapping[str, Sequence[AttachmentRequest]]

@@ -21,13 +21,13 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, P
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
+from swarmbus.kit.model.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
-from swarmbus.kit.model.workloads.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context

@@ -40,6 +40,7 @@ from swarmbus.features.databases.workflows.runtimes import (
 )
 from swarmbus.features.releases.interface.planning import ProviderPlan, StackState
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
+from swarmbus.kit.model.attachments import Attachment, AttachmentRequest
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
@@ -51,7 +52,6 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_reference_names,
 )
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
-from swarmbus.kit.model.workloads.attachments import Attachment, AttachmentRequest
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only

@@ -27,6 +27,7 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.kit.errors import Code, PermissionDenied, SwarmError
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX
+from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
@@ -36,7 +37,6 @@ from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
-from swarmbus.kit.model.workloads.attachments import without_attachments
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion, is_migration
 from swarmbus.kit.model.workloads.constraints import is_on_standby
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off

@@ -33,6 +33,7 @@ from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,
 )
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.generated_secrets import select_trusted_specs
 from swarmbus.kit.model.security.host_access import task_host_access
@@ -45,7 +46,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     RELEASE_COMMAND,
     is_app_process,
 )
-from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.confinement import confine_native_processes

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
 from swarmbus.features.applications.detection.manifests.model import AppManifest
+from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.security.generated_secrets import (
     SECRET_BYTES,
     collect_variables,
@@ -30,7 +31,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     is_app_process,
     without_app_variables,
 )
-from swarmbus.kit.model.workloads.attachments import without_attachments
 from swarmbus.spec.stack.file import StackFile
 
 

@@ -23,6 +23,7 @@ from swarmbus.features.releases.workflows.deploying.task_data_part import (
 )
 from swarmbus.kit.errors import Conflict, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.model.attachments import describe_entry
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
@@ -33,7 +34,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     VariableChanges,
     is_app_process,
 )
-from swarmbus.kit.model.workloads.attachments import describe_entry
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations import variables_record
 from swarmbus.operations.context import Context

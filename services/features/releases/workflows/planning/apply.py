@@ -17,13 +17,13 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, S
 from swarmbus.features.releases.workflows.rollout.steps import skip_canary
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.messages.secrets_configs import Rotation
+from swarmbus.kit.model.attachments import list_attachments, with_attached_network_ids
 from swarmbus.kit.model.objects import Config, Network, Secret
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, select_fingerprint_labels
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Stage
-from swarmbus.kit.model.workloads.attachments import list_attachments, with_attached_network_ids
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.runtime.ids import SystemIds

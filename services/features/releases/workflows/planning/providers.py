@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from swarmbus.features.releases.core.database_needs import DatabaseNeed, DatabaseSetup, KnownDatabase
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.attachments import AttachmentRequest, list_attachments
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.specs import NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_same_origin
-from swarmbus.kit.model.workloads.attachments import AttachmentRequest, list_attachments
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, has_stack_prefix
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables

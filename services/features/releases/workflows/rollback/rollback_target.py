@@ -29,12 +29,12 @@ from swarmbus.features.releases.workflows.stack.options import load_stack
 from swarmbus.features.releases.workflows.stack.versions import parse_image_version
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.attachments import list_attachments
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,

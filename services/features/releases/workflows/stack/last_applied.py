@@ -14,11 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.releases.workflows.stack.versions import PLATFORMS, PROGRAM, VERSIONS
+from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
-from swarmbus.kit.model.workloads.attachments import without_attachments
 
 _INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PLATFORMS, PROGRAM, VERSIONS})
 """Labels that deployments set for their own bookkeeping."""
