@@ -20,7 +20,8 @@ from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.stacks import AS_BEFORE, DeployResult, create_api_deployment
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
-from swarmbus.operations.context import ProgressCallback, StrPath, Workflow, to_absolute_paths
+from swarmbus.operations.context import ProgressCallback, Workflow
+from swarmbus.operations.path_arguments import StrPath, to_absolute_paths
 
 
 @Workflow

@@ -32,15 +32,9 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.syntax.value_parsing import format_duration
 from swarmbus.kit.model.value import Value
-from swarmbus.operations.context import (
-    CallbackReporter,
-    Context,
-    ProgressCallback,
-    StrPath,
-    Workflow,
-    to_absolute_paths,
-)
+from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
+from swarmbus.operations.path_arguments import StrPath, to_absolute_paths
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
