@@ -63,6 +63,18 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.path}: {self.reason}{value}{hint}"
 
 
+class Dependents(msgspec.Struct, frozen=True, kw_only=True):
+    """The objects that prevent the removal of another object."""
+
+    target_type: str
+    target: str
+    """The name of the object that is in use."""
+    noun: str
+    """The type of the dependents, in the plural if there are several."""
+    names: str
+    """The first few names, as the message lists them."""
+
+
 class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Structured data that accompanies an error's message."""
 
@@ -81,6 +93,7 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An ``ErrorReason``, as a string so that later releases can add values. Use ``legacy_text.has_error_reason``."""
     local_digests: tuple[str, ...] | None = None
     """For a failed image lookup, the value of ``ImageResult.local_digests``."""
+    dependents: Dependents | None = None
 
 
 NO_DETAILS = Details()

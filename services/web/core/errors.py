@@ -53,9 +53,15 @@ def to_http_error(error: errors.SwarmError) -> tuple[int, str]:
     """
     for kind, status, code in _STATUS:
         if isinstance(error, kind):
-            text = OUT_OF_SEQUENCE if kind is errors.Conflict else to_docker_wording(str(error))
+            text = OUT_OF_SEQUENCE if kind is errors.Conflict else _format_message(error)
             return status, f"rpc error: code = {code} desc = {text}" if code else text
     return 500, f"rpc error: code = Internal desc = {error}"
+
+
+def _format_message(error: errors.SwarmError) -> str:
+    if (found := error.details.dependents) is not None and found.target_type == "network":
+        return f"network {found.target} is in use by service {found.names}"
+    return to_docker_wording(str(error))
 
 
 def make_no_leader_error(missing: str) -> NoLeader:
@@ -93,7 +99,8 @@ def make_name_conflict_error(noun: str, name: str) -> errors.AlreadyExists:
 
 def make_in_use_error(noun: str, name: str, error: errors.InvalidArgument) -> errors.InvalidArgument:
     """Return Docker's error for an object that services still use."""
-    kind, users = parse_dependents(error)
+    found = error.details.dependents
+    kind, users = parse_dependents(error) if found is None else (found.noun, found.names)
     return errors.InvalidArgument(f"{noun} '{name}' is in use by the following {kind}: {users}") if users else error
 
 

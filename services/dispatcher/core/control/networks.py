@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.allocator.networks import build_ingress_network
 from swarmbus.dispatcher.core.allocator.subnet_pools import PoolsExhausted, allocate_ipam_ranges
 from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, format_name_list
 from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
+from swarmbus.kit.errors import AlreadyExists, Dependents, Details, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.network_rules import OVERLAY, WITHOUT_ENGINE
@@ -65,7 +65,9 @@ def remove_network(state: StoreState, request: RemoveNetworkRequest) -> RequestR
     name = network.name
     users = [service.name for service in state.services.values() if network.id in get_service_network_ids(service)]
     if users:
-        raise FailedPrecondition(f"network {name!r} is used by: {format_name_list(users)}")
+        noun = "service" if len(users) == 1 else "services"
+        dependents = Dependents(target_type="network", target=name, noun=noun, names=format_name_list(users))
+        raise FailedPrecondition(f"network {name!r} is used by: {dependents.names}", Details(dependents=dependents))
     holders = (state.tasks.get(TaskId(holder)) for holder in state.addresses.get_address_owner_ids(network.id))
     left = sum(task is not None and blocks_network_removal(state, task) for task in holders)
     if left:

@@ -34,7 +34,7 @@ from swarmbus.dispatcher.core.versions.secret_rotation import (
     replace_volume_secret,
 )
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, reject
+from swarmbus.kit.errors import Dependents, Details, FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
@@ -134,11 +134,13 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
     volumes = [volume.name for volume in find_volumes_using_secrets(view, ids)]
     if users or volumes:
         noun, names = ("service", users) if users else ("volume", volumes)
-        dependents = f"{noun}{'' if len(names) == 1 else 's'} {format_name_list(names)}"
-        reason = f"is used by {dependents}"
+        noun += "" if len(names) == 1 else "s"
+        dependents = Dependents(target_type=kind.noun, target=payload.name, noun=noun, names=format_name_list(names))
+        listed = f"{noun} {dependents.names}"
         later = "wait for their update to finish, because a rollback would need it"
         hint = "remove it from them first" if current or volumes else later
-        raise InvalidArgument.at(kind.noun, reason, value=payload.name, hint=hint)
+        problem = Problem(path=kind.noun, reason=f"is used by {listed}", value=payload.name, hint=hint)
+        raise InvalidArgument(str(problem), Details(problems=(problem,), dependents=dependents))
     return RequestResult(ops=tuple(build_remove_op(each) for each in versions), obj=payload)
 
 

@@ -1,4 +1,8 @@
-"""Parses and formats the text that earlier releases store or send in place of fields. No other module parses that text.
+"""Parses and formats the text that is stored or sent in place of fields.
+
+Most of that text is stored, or comes from earlier releases. This release also still sends some without fields: the
+subjects of issues and findings, the option in a volume notice, and the hints of a failed release.
+``tests/tidy/test_message_parsing.py`` lists the other files that parse messages.
 
 Managers of the previous release can't store the ``reason`` field of a status, so this release only reads the field.
 It writes reasons as text, which earlier releases parse too. ``tests/unit/kit/test_reasons.py`` pins that text.
@@ -339,7 +343,7 @@ _KNOWN_CAUSE = compile_lazily(
 
 
 def has_known_release_cause(error: str, *, ignored_variable: str) -> bool:
-    """Return whether a release's stored error and hints name a cause, other than a hint to set ``ignored_variable``."""
+    """Return whether a release's error and hints name a cause, other than a hint to set ``ignored_variable``."""
     return any(found[1] != ignored_variable for found in _KNOWN_CAUSE.finditer(error))
 
 
@@ -422,7 +426,7 @@ def is_denied_to_role(error: SwarmError, role: str) -> bool:
 
 
 def parse_dependents(error: SwarmError) -> tuple[str, str]:
-    """Return the type and the names in a problem of the form ``is used by services a, b``, or empty strings."""
+    """Return the type and the names from an earlier leader's ``is used by services a, b``, or empty strings."""
     reason = next((each.reason for each in error.details.problems), "")
     kind, _, names = reason.rpartition(" by ")[2].partition(" ")
     return kind, names
@@ -432,7 +436,10 @@ _DOCKERS_TEXTS = (
     (compile_lazily(r"\bport (\d+)/\w+ is already published by service"), r"port '\1' is already in use by service"),
     (compile_lazily(r"\bnetwork '([^']+)' is used by:"), r"network \1 is in use by service"),
 )
-"""Maps swarmbus wording to the Docker wording that clients search for in messages."""
+"""Maps swarmbus wording to the Docker wording that clients search for in messages.
+
+A port conflict is stored as text with its transaction's result. The network's pattern is only for earlier leaders.
+"""
 
 
 def to_docker_wording(message: str) -> str:
