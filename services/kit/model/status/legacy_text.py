@@ -13,7 +13,7 @@ Invariant: code that changes a status's text also clears its ``reason``, which w
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from swarmbus.kit.errors import ErrorReason, PermissionDenied, SwarmError
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
@@ -326,6 +327,41 @@ def parse_retained_label(value: str) -> tuple[str, str]:
     """Return the type and name of a retained object's owner, or empty strings."""
     found = re.fullmatch(r"swarmctl ([a-z-]{1,30}) rm ([A-Za-z0-9][A-Za-z0-9_.-]*)", value)
     return ("", "") if found is None else (found[1], found[2])
+
+
+_USER_ACTOR = compile_lazily(r"user (?P<user>\S+) on (?P<node>.+)")
+_ACTOR_WITH_ACCOUNT = compile_lazily(r"(?P<user>user \S+) \((?P<account>.+)\)(?P<node> on .+)", re.DOTALL)
+
+
+def split_actor(text: str) -> tuple[str, str]:
+    """Split an author in the audit log, such as ``user 1000 (al) on n1``, into the actor and the account's name.
+
+    Scripts read the actor, so replies have the name in a separate field. The name never affects the actor.
+    """
+    found = _ACTOR_WITH_ACCOUNT.fullmatch(text)
+    return (text, "") if found is None else (found["user"] + found["node"], found["account"])
+
+
+def name_actor_node(actor: str, nodes: Mapping[NodeId, str]) -> str:
+    """Replace the node ID in the stored author of a change with the node's name, as in ``user 0 on n1``."""
+    user, at, node_id = actor.rpartition(" on ")
+    return f"{user}{at}{nodes.get(NodeId(node_id)) or node_id}"
+
+
+def format_actor(actor: str, nodes: Mapping[NodeId, str], account: str = "", *, for_script: bool = False) -> str:
+    """Format the author of a change as a swarmbus user (``ana``), or as an account and its host (``root on n1``).
+
+    A UID without a recorded name isn't looked up, because it belongs to another host. Only 0 is the same everywhere.
+    """
+    if for_script:
+        return name_actor_node(actor, nodes)
+    if (found := _USER_ACTOR.fullmatch(actor)) is None:
+        return " ".join(nodes.get(NodeId(word)) or word for word in actor.split(" "))
+    user = found["user"]
+    if not user.isdecimal():
+        return user
+    account = account or ("root" if user == "0" else f"UID {user}")
+    return name_actor_node(f"{account} on {found['node']}", nodes)
 
 
 def parse_actor_user(actor: str) -> str:
