@@ -16,6 +16,7 @@ _PARSING = re.compile(
     rf"|{_WORDING} (?:not )?in (?:\w+\.)*{_MESSAGE}"
     rf"|\.(?:search|match|fullmatch|findall|sub|exec|test)\((?:.*, )?(?:\w+\.)*{_MESSAGE}\)"
     rf"""|(?:{_METHOD}|compile\w*\()\(?r?f?["/][`(]*(?:swarmctl |warning)"""
+    r"|/\^\(?warning|compile\w*\(.*swarmctl\|"
 )
 _CANDIDATE = re.compile(
     r"[wW]ith\(|replace\(|partition\(|split\(|fix\(|includes|match|search|findall|sub\(|exec\(|test\(|compile|[\"A-Z] (?:not )?in "
@@ -37,9 +38,9 @@ OTHER_PROGRAMS = {
 NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
 """The files in which ``message`` is a dictionary."""
 EXCEPTIONS = {
-    "features/applications/static/variables.js": "highlights the warnings in a command's output",
-    "features/releases/static/stack_preview.js": "highlights the warnings in a command's output",
-    "web/dashboard/operations.js": "highlights the warnings in a command's output",
+    "web/dashboard/format.js": "finds the warnings in a command's output",
+    "features/releases/static/rollback.js": "selects lines and flags from a command's output",
+    "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",
     "web/dashboard/views.js": "drops the verb of a node's issue",
     "kit/model/objects.py": "has a public property, and legacy_text.py imports this module",
 }

@@ -3,6 +3,9 @@
 export const pluralize = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 export const percent = (part) => `${Math.round(part * 100)}%`;
 
+// Returns the text of a warning in a command's output, or "" for another line. Only the prefix carries the level.
+export const parseWarning = (line) => (line.startsWith("warning: ") ? line.slice("warning: ".length) : "");
+
 export function bytes(number) {
   const step = Math.min(4, Math.floor(Math.log2(Math.max(1, number)) / 10)),
     value = number / 1024 ** step;

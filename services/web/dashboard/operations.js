@@ -5,7 +5,7 @@
 import { button, el, statusIcon, withInlineCode } from "./dom.js";
 import { copyBox, requestRender } from "./lists.js";
 import { me, site } from "./api.js";
-import { ago, formatDuration } from "./format.js";
+import { ago, formatDuration, parseWarning } from "./format.js";
 
 const UNREPORTED_S = 30;
 const DISMISSED_MAX = 100;
@@ -76,8 +76,8 @@ export function operationBox(operation, now, ...actions) {
     ? ` for ${formatDuration(now - operation.started_at)}`
     : operation.ended_at > 0 && ` ${ago(now - operation.ended_at)}`;
   const output = isRunning ? progress.split("\n").slice(-PROGRESS_LINES).join("\n") : `${progress}\n${result}`.trim();
-  const warnings = progress.split("\n").filter((line) => line.startsWith("warning: ")),
-    warning = (line) => el("p", { class: "warn" }, withInlineCode(line.slice("warning: ".length)));
+  const warnings = progress.split("\n").map(parseWarning).filter(Boolean),
+    warning = (line) => el("p", { class: "warn" }, withInlineCode(line));
   const summary = [el("b", {}, title), `: ${words}`, time, by && by !== me.name && ` (started by ${by})`];
   return el(
     "li",

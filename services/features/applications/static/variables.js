@@ -5,7 +5,7 @@ import { button, el, field, patch, statusIcon } from "./dom.js";
 import { section } from "./components.js";
 import { formDialog, messageLines } from "./form_dialog.js";
 import { canEdit, hasRole, request } from "./api.js";
-import { pluralize } from "./format.js";
+import { parseWarning, pluralize } from "./format.js";
 import { extend } from "./extensions.js";
 
 const POLL_MS = 1500;
@@ -78,7 +78,7 @@ function previewContent(tab, { restarted, rerun, deferred, notes }) {
     line("Runs again first", rerun),
     line("Restarts", restarted),
     deferred.length > 0 && messageLines(`Only the next \`swarmctl deploy\` applies ${deferred.join(", ")}`),
-    notes.map((note) => messageLines(note, { class: note.startsWith("warning") ? "warn" : "faint" })),
+    notes.map((note) => messageLines(note, { class: parseWarning(note) ? "warn" : "faint" })),
     el("p", { class: "faint" }, isRelease ? "A change that breaks a working process is rolled back." : "Nothing restarts."),
   ];
 }

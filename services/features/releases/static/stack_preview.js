@@ -1,12 +1,13 @@
 // The preview of a stack's deployment or rollback. Image changes come first, then warnings, then the whole plan.
 
 import { el, withInlineCode } from "./dom.js";
+import { parseWarning } from "./format.js";
 
 export const checkbox = (input, text) => el("label", { class: "check wraps" }, input, el("span", {}, text));
 
 const note = (line) =>
-  line.startsWith("warning: ")
-    ? el("p", { class: "warn" }, withInlineCode(line.slice("warning: ".length)))
+  parseWarning(line)
+    ? el("p", { class: "warn" }, withInlineCode(parseWarning(line)))
     : el("p", { class: "faint" }, withInlineCode(line));
 
 export const imageChanges = ({ images }) =>
