@@ -12,7 +12,15 @@ from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.gateway.core.authorization.stack_event_filter import StackEventFilter
 from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.gateway.core.authorization.stack_scope import ClusterObjectSnapshot, StackScope
-from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, SwarmError
+from swarmbus.kit.errors import (
+    AlreadyExists,
+    Dependents,
+    Details,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    SwarmError,
+)
 from swarmbus.kit.messages import control, secrets_configs, volumes
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId, ServiceId, SpecVersionId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Config, Meta, Network, Object, Secret, Service, SpecVersion, Task, Volume
@@ -384,6 +392,12 @@ def test_errors_do_not_name_objects_of_other_stacks() -> None:
         InvalidArgument.at("secret", "is used by services prod_www, site_www", "site_key")
     )
     assert "prod" not in repr((wrong.details, str(wrong)))
+
+
+def test_error_dependents_omit_services_of_other_stacks() -> None:
+    dependents = Dependents(target_type="secret", target="site_key", noun="services", names="prod_www, site_www")
+    masked = StackScope(CI, INVENTORY).mask_names_in_error(InvalidArgument("", Details(dependents=dependents)))
+    assert masked.details.dependents == replace(dependents, names="(outside your stacks), site_www")
 
 
 # -- events

@@ -194,7 +194,10 @@ class StackScope(StackOwnership):
 
     def mask_names_in_error(self, error: SwarmError, requested_name: str = "") -> SwarmError:
         """Return an error that reveals only the existence of hidden objects, and not their names."""
-        details = replace(error.details, problems=self.mask_hidden_names(error.details.problems, requested_name))
+        problems, dependents = self.mask_hidden_names(
+            (error.details.problems, error.details.dependents), requested_name
+        )
+        details = replace(error.details, problems=problems, dependents=dependents)
         return from_wire(error.code, self.mask_hidden_names(error.message, requested_name), details)
 
     @cached_property
