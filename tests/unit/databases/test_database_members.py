@@ -550,3 +550,17 @@ def test_failed_backup_has_update_as_remedy_when_runtime_lacks_file(tag: str, is
     report = StatusReport(warnings=(StatusWarning(code="backup-failed", message="failed"),))
     cluster.reports.record_results(task.node_id, [StatusResult(task_id=task.id, report=report)], cluster.now)
     assert any(f"swarmctl db update {NAME}" in each.remedy for each in cluster.list_issues().values()) == is_reported
+
+
+@pytest.mark.parametrize("reporter", [NAME, f"{NAME}-archiver"])
+@pytest.mark.parametrize("named", [NAME, "other"])
+def test_reported_remedy_has_commands_only_for_own_database(reporter: str, named: str) -> None:
+    cluster = Cluster()
+    task = cluster.running(reporter)[0]
+    remedy = f"run `swarmctl why {named}-archiver` to see why the archiver is behind"
+    report = StatusReport(warnings=(StatusWarning(code="wal-retained", message="behind", remedy=remedy),))
+    cluster.reports.record_results(task.node_id, [StatusResult(task_id=task.id, report=report)], cluster.now)
+    *_, reply = list_issues(cluster.build_context())
+    (issue,) = (each for each in reply.issues if each.remedy == f"the service suggests: {remedy}")
+    expected = [("swarmctl", "why", f"{NAME}-archiver")] if named == NAME else []
+    assert [each.argv for each in issue.commands] == expected
