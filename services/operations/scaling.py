@@ -11,7 +11,6 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.model.networking.port_policies import find_bypass_warnings
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
@@ -60,6 +59,8 @@ def with_forced_update(spec: ServiceSpec) -> ServiceSpec:
 
 async def list_spec_notices(client: Client, spec: ServiceSpec, old: ServiceSpec | None = None) -> tuple[str, ...]:
     """Return the notices about the volumes, ports, and autoscaling of a service that is about to get this spec."""
+    from swarmbus.kit.model.networking.port_policies import find_bypass_warnings  # noqa: PLC0415 - slow to import
+
     notices = (*await client.volumes.notices(spec), *await list_scaling_warnings(client, [spec]))
     if any(port.ingress.addresses for port in spec.endpoint.ports):
         notices += tuple(find_bypass_warnings([spec], await client.nodes.list(stale=True)))
