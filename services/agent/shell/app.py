@@ -30,6 +30,7 @@ from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.shell.metric_commands import MetricCommandRunner
+from swarmbus.agent.shell.needed_images import NeededImages
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
@@ -77,6 +78,7 @@ class AgentApp(DeferredReadinessMixin):
         self._generic = parse_generic_resources(settings.generic_resources)
         self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng, takes_turns=True)
         self._credentials = Credentials()
+        self._needed_images = NeededImages(runtime.clock)
         advertised = self._get_advertise_address()
         self._local = own_address(advertised) if advertised else ""
         """The local address on which task ports are opened. Empty means all of the host's addresses."""

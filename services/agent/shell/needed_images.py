@@ -1,0 +1,37 @@
+"""Holds the leader's list of the images that the cluster needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from swarmbus.kit.messages.needed_images import NeededImageList
+from swarmbus.kit.runtime.clock import Clock
+
+VALID_PERIODS: Final = 3
+"""The number of heartbeat periods after which an unconfirmed list is stale."""
+
+
+class NeededImages:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._list: NeededImageList | None = None
+        self._valid_until = 0.0
+        self._listeners: list[Callable[[], None]] = []
+
+    def get(self) -> NeededImageList | None:
+        """Return the list, or None if it is unknown, incomplete, or stale. Any image may then be needed."""
+        is_valid = self._list is not None and self._list.is_complete and self._clock.monotonic() < self._valid_until
+        return self._list if is_valid else None
+
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Call a function whenever the list changes or becomes known."""
+        self._listeners.append(listener)
+
+    def set(self, listed: NeededImageList | None, period_s: float = float("inf")) -> None:
+        """Record the list that the leader has just sent or confirmed."""
+        before = self.get()
+        self._list, self._valid_until = listed, self._clock.monotonic() + VALID_PERIODS * period_s
+        if self.get() not in (None, before):
+            for listener in self._listeners:
+                listener()
