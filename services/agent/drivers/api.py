@@ -20,12 +20,13 @@ them as dataclasses.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import ClassVar, Protocol, runtime_checkable
 
+from swarmbus.agent.core.cleanup import Retention, StorageUsage
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
 from swarmbus.agent.core.firewall_rules import TaskEndpoint
@@ -69,8 +70,11 @@ __all__ = [
     "OwnFiles",
     "Recovered",
     "Rejected",
+    "Retention",
     "Stats",
+    "StorageUsage",
     "SupportsAttach",
+    "SupportsCleanup",
     "SupportsExec",
     "SupportsFirewall",
     "SupportsForeignMounts",
@@ -98,6 +102,10 @@ API_VERSION = 1
 # -- driver inputs
 
 
+async def _free_nothing() -> None:
+    pass
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriverContext:
     """The resources available to a driver. It is passed to ``load``, and is valid until ``unload`` returns."""
@@ -121,6 +129,8 @@ class DriverContext:
     """Returns the current logins of a task's stack and cluster for its image, or None until they have arrived."""
     is_task_finished: Callable[[TaskId], bool] = lambda _: False
     """Returns whether the agent has recorded a task's final state. Such a task must never run again."""
+    free_space: Callable[[], Awaitable[None]] = _free_nothing
+    """Runs an urgent cleanup of the whole node, including this driver. Call it and retry before raising NoSpace."""
     clock: Clock
     log: Log
     tasks: TaskOwner
@@ -367,6 +377,20 @@ class SupportsForeignMounts(Protocol):
 
     async def list_foreign_mounts(self) -> EngineMounts:
         """Return those containers in any state, with their mounts. Raises Temporary."""
+
+
+@runtime_checkable
+class SupportsCleanup(Protocol):
+    """A driver that caches images, or files from images."""
+
+    async def measure_storage(self, retention: Retention) -> tuple[StorageUsage, ...]:
+        """Return the space in use, and how much of it ``free_storage`` would free. Raises Temporary or OSError."""
+
+    async def free_storage(self, retention: Retention) -> None:
+        """Delete the cached data that is neither retained nor in use. Tasks may be starting at the same time.
+
+        Raises Temporary or OSError.
+        """
 
 
 @runtime_checkable
