@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 
@@ -12,13 +13,18 @@ class Retention:
     is_known: bool = False
     """Whether the leader's list is up to date. If it isn't, any image may be needed."""
     current: frozenset[str] = frozenset()
-    """The images of this node's unfinished tasks, and all that can start a task without a rollback."""
+    """The images of this node's unfinished tasks, and every image that can start a task without a rollback."""
     rollback: frozenset[str] = frozenset()
     """The images that only a rollback needs."""
     stored: frozenset[str] = frozenset()
     """The rollback images that are known to be complete in an image store, so that they can be unpacked again."""
     is_urgent: bool = False
     """Whether to free everything possible, because a disk is low or a user requested it."""
+
+    @property
+    def unpacked(self) -> frozenset[str]:
+        """The images whose unpacked files must stay."""
+        return self.current | (self.rollback - self.stored if self.is_urgent else self.rollback)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,3 +37,28 @@ class StorageUsage:
     """The directory that has the data, which identifies the disk."""
     used_bytes: int
     freeable_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class CacheRemovals:
+    directories: frozenset[str] = frozenset()
+    records: frozenset[str] = frozenset()
+
+
+def plan_cache_removals(
+    retention: Retention, names: set[str], records: Mapping[str, Collection[str]], retained: set[str], used: set[str]
+) -> CacheRemovals:
+    """Select what to remove from a cache that has the directories ``names``, of which tasks use ``used``.
+
+    ``records`` has the directories of each image, and ``retained`` has the keys of those that must stay. A directory
+    without a record is from an earlier version, and may speed up a rollback. Only an urgent cleanup removes it.
+    """
+    if not retention.is_known:
+        return CacheRemovals()
+    needed = {name for key in retained for name in records.get(key, ())}
+    candidates = names if retention.is_urgent else names & {name for each in records.values() for name in each}
+    only_used = used - needed
+    return CacheRemovals(
+        frozenset(candidates - needed - used),
+        frozenset(key for key in records.keys() - retained if only_used.isdisjoint(records[key])),
+    )

@@ -11,9 +11,10 @@ from swarmbus.agent.core.node_description import DriverFacts, describe_node, get
 from swarmbus.agent.core.resources import parse_devices
 from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.drivers import create_driver, select_drivers_to_load
-from swarmbus.agent.drivers.api import Driver, DriverContext
+from swarmbus.agent.drivers.api import Driver, DriverContext, SupportsCleanup
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
+from swarmbus.agent.shell.collector import DiskCollector
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
@@ -142,7 +143,20 @@ class AgentApp(DeferredReadinessMixin):
         self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries)
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
         self._retained_images = ListedImageRetainer(runtime.clock)
+        self._collector = self._create_collector()
         self._session = self._create_session(outbox, advertised)
+
+    def _create_collector(self) -> DiskCollector:
+        return DiskCollector(
+            needed=self._needed_images,
+            stores=self._list_stores,
+            task_images=self.tasks.get_images_in_use,
+            stored_images=tuple,
+            is_low=self._disks.check_low,
+        )
+
+    def _list_stores(self) -> dict[str, SupportsCleanup]:
+        return self._drivers.get_caching_drivers()
 
     def _list_storage_directories(self) -> tuple[str, ...]:
         return (str(self._settings.state_dir.absolute()), *self._drivers.get_storage_directories())
@@ -150,6 +164,9 @@ class AgentApp(DeferredReadinessMixin):
     def _on_task_change(self, entry: ManagedTask) -> None:
         self._status_commands.on_task_change(entry)
         self._database_files.on_task_change(entry)
+        is_over = entry.machine.status.state.terminal or entry.task.id not in self.tasks.entries
+        if is_over and entry.spec.task.container.image:
+            self._collector.request()
 
     def _find_task(self, task_id: TaskId) -> ManagedTask | None:
         return self.tasks.entries.get(task_id)
@@ -234,6 +251,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("overlay", self._overlay.run()),
             self._owner.spawn("describe", self._poll_host_changes()),
             self._owner.spawn("disks", self._disks.run(self._session.check_description)),
+            self._owner.spawn("collector", self._collector.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
@@ -285,6 +303,7 @@ class AgentApp(DeferredReadinessMixin):
             self._drivers.changed.clear()
             self._local_volumes.request_scan()
             await self.tasks.recover_orphans()
+            self._collector.request()
             self._session.check_description()
 
     async def _watch_host_volumes(self) -> None:
@@ -332,6 +351,8 @@ class AgentApp(DeferredReadinessMixin):
         return DriverContext(
             find_task_logins=lambda task_id: self.tasks.find_logins(task_id),  # noqa: PLW0108 - tasks is set later
             is_task_finished=lambda task_id: self.tasks.is_finished(task_id),  # noqa: PLW0108 - tasks is set later
+            find_task_image=lambda task_id: self.tasks.find_image(task_id),  # noqa: PLW0108 - tasks is set later
+            free_space=lambda: self._collector.free_space(),  # noqa: PLW0108 - the collector is created later
             node_id=facts.node_id,
             cluster_id=facts.cluster_id,
             hostname=read_host_facts(self._settings).hostname,

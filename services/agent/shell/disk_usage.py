@@ -7,7 +7,6 @@ import os
 from collections.abc import Callable, Iterable
 
 from swarmbus.kit.messages.session import DiskUsage
-from swarmbus.kit.model.status.node_conditions import is_disk_full
 
 INTERVAL_S = 30.0
 
@@ -21,14 +20,17 @@ class DiskUsageMonitor:
 
     def record(self, disks: tuple[DiskUsage, ...]) -> None:
         self.latest, before = disks, self.full_paths
-        self.full_paths = {
-            each.path for each in disks if is_disk_full(each.size_bytes, each.free_bytes, was_full=each.path in before)
-        }
+        self.full_paths = {each.path for each in disks if each.is_full(was_full=each.path in before)}
+
+    async def check_low(self) -> bool:
+        """Measure the disks now, and return whether one is low on space or inodes."""
+        # Measure in a thread, because a call to a network file system can block for minutes.
+        self.record(await asyncio.to_thread(measure_disk_usage, tuple(self._directories())))
+        return any(each.is_low for each in self.latest)
 
     async def run(self, on_measured: Callable[[], None]) -> None:
         while True:
-            # Measure in a thread, because a call to a network file system can block for minutes.
-            self.record(await asyncio.to_thread(measure_disk_usage, tuple(self._directories())))
+            await self.check_low()
             on_measured()
             await asyncio.sleep(INTERVAL_S)
 
@@ -43,5 +45,9 @@ def measure_disk_usage(directories: Iterable[str]) -> tuple[DiskUsage, ...]:
             continue
         size, free = usage.f_blocks * usage.f_frsize, usage.f_bavail * usage.f_frsize
         if size:
-            found.setdefault(device, DiskUsage(path=directory, size_bytes=size, free_bytes=free))
+            # File systems without a limit report 0 or -1 for one of the counts.
+            has_limit = 0 <= usage.f_favail <= usage.f_files < 1 << 63
+            inodes, free_inodes = (usage.f_files, usage.f_favail) if has_limit else (0, 0)
+            disk = DiskUsage(path=directory, size_bytes=size, free_bytes=free, inodes=inodes, free_inodes=free_inodes)
+            found.setdefault(device, disk)
     return tuple(found.values())

@@ -100,6 +100,11 @@ class TaskDriverRegistry:
         drivers = {name: loaded.driver for name, loaded in self._loaded.items()}
         return {name: driver for name, driver in drivers.items() if isinstance(driver, api.SupportsVolumes)}
 
+    def get_caching_drivers(self) -> dict[str, api.SupportsCleanup]:
+        """Return the drivers that cache images and have been available, by their names for messages."""
+        drivers = {name: loaded.driver for name, loaded in self._loaded.items() if loaded.last_healthy.healthy}
+        return {f"the {name} driver": each for name, each in drivers.items() if isinstance(each, api.SupportsCleanup)}
+
     def describe_drivers(self) -> dict[str, DriverFacts]:
         """Return the availability, resources, and engine details of each driver, for the node's description.
 

@@ -179,7 +179,8 @@ class TaskRunner:
         return self._worker.find_logins(task_id)
 
     def is_finished(self, task_id: TaskId) -> bool:
-        return task_id in self.entries and self.entries[task_id].machine.status.state.terminal
+        entry = self.entries.get(task_id)  # Drivers also call this method from threads.
+        return entry is not None and entry.machine.status.state.terminal
 
     async def recover_orphans(self) -> None:
         """List the tasks of drivers that just became healthy, discard unassigned ones, and resume tasks that were
@@ -227,7 +228,12 @@ class TaskRunner:
         return [(task_id, entry.stored_status) for task_id, entry in self.entries.items() if task_id in self._worker]
 
     def get_images_in_use(self) -> set[str]:
-        return {entry.spec.task.container.image for entry in self.entries.values()}
+        """Return the images of unfinished tasks."""
+        return {self.find_image(task_id) for task_id in self.entries if not self.is_finished(task_id)}
+
+    def find_image(self, task_id: TaskId) -> str:
+        entry = self.entries.get(task_id)
+        return "" if entry is None else entry.spec.task.container.image
 
     def get_cluster_volumes_in_use(self) -> set[VolumeId]:
         """Return the cluster volumes that have been passed to unfinished tasks."""

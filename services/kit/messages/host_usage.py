@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.status.node_conditions import are_inodes_exhausted, are_inodes_low, is_disk_full, is_disk_low
 from swarmbus.kit.model.value import Value
 
 
@@ -28,6 +29,17 @@ class DiskUsage(Value, frozen=True, kw_only=True):
     """A directory on the disk that the node uses."""
     size_bytes: int
     free_bytes: int
+    inodes: int = 0
+    """0 if the file system has no limit, or the node doesn't report it."""
+    free_inodes: int = 0
+
+    @property
+    def is_low(self) -> bool:
+        return is_disk_low(self.size_bytes, self.free_bytes) or are_inodes_low(self.inodes, self.free_inodes)
+
+    def is_full(self, *, was_full: bool = False) -> bool:
+        lacks_inodes = are_inodes_exhausted(self.inodes, self.free_inodes, was_full=was_full)
+        return lacks_inodes or is_disk_full(self.size_bytes, self.free_bytes, was_full=was_full)
 
 
 class TaskUsage(Value, frozen=True, kw_only=True):

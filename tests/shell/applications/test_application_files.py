@@ -22,8 +22,8 @@ import pytest
 
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.store import BlobStore
-from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
-from swarmbus.agent.drivers.process.app_cache import LINKED_BYTES_MIN, UNUSED_S, AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.api import NoSpace, Rejected, Retention, Temporary
+from swarmbus.agent.drivers.process.app_cache import LINKED_BYTES_MIN, AppCache, CachedAppDirectories
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
@@ -65,7 +65,7 @@ def images(tmp_path: Path) -> Iterator[Images]:
 
 
 def programs(tmp_path: Path, *used: str, machine: str = NATIVE_ARCH) -> AppCache:
-    return AppCache(tmp_path / "programs", lambda: used, SystemClock(), machine)
+    return AppCache(tmp_path / "programs", lambda: used, machine)
 
 
 def python(directory: Path, architecture: str, loader: bytes = b"") -> Path:
@@ -256,10 +256,7 @@ def test_application_cache_rebuilds_partial_entries_and_removes_unused_ones(imag
     assert {path.name for path in (tmp_path / "programs/trees").iterdir()} == {old, f"{old}.json"}
     (app / "run").write_text("two")
     new = cache.get(images.upload(app), ignore_progress).app
-    long_ago = SystemClock().wall() - UNUSED_S - 1
-    for tree in (old, new):
-        os.utime(tmp_path / "programs/trees" / tree, (long_ago, long_ago))
-    programs(tmp_path, new).clean_up()
+    programs(tmp_path, new).free(Retention(is_known=True))
     assert {path.name for path in (tmp_path / "programs/trees").iterdir()} == {new, f"{new}.json"}
     assert len(list((tmp_path / "programs/pieces").iterdir())) == 1
 
@@ -436,7 +433,7 @@ def test_application_size_limits_apply_to_total_of_all_layers(
 ) -> None:
     first, second = member("first"), member("second")
     first.size = second.size = 1000
-    cache = AppCache(tmp_path / "programs", tuple, SystemClock(), NATIVE_ARCH, (limits, limits))
+    cache = AppCache(tmp_path / "programs", tuple, NATIVE_ARCH, (limits, limits))
     if is_cached:
         cache.get(upload_layers(images, [first]), ignore_progress)
     with pytest.raises(Rejected, match=f"has more than {reason}"):

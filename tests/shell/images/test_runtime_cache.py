@@ -17,10 +17,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.addons.images.archive import load_archive
-from swarmbus.agent.drivers.api import Rejected
+from swarmbus.agent.drivers.api import Rejected, Retention
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.confinement import find_missing_requirement
-from swarmbus.agent.drivers.process.app_cache import UNUSED_S
 from swarmbus.agent.drivers.process.runtime_cache import RUNTIME_LIMITS, RuntimeCache
 from swarmbus.agent.drivers.process.unpack_checks import Limits
 from swarmbus.agent.taskd.processes import find_descendant_pids
@@ -39,8 +38,7 @@ NO_SANDBOX = run_async(sandbox.unavailable_reason())
 INSTALL = """
 import sys, pathlib
 from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
-from swarmbus.kit.runtime.clock import SystemClock
-RuntimeCache(pathlib.Path(sys.argv[1]), tuple, SystemClock(), sys.argv[2]).install(sys.argv[3], lambda _: None)
+RuntimeCache(pathlib.Path(sys.argv[1]), tuple, sys.argv[2]).install(sys.argv[3], lambda _: None)
 """
 
 
@@ -59,7 +57,7 @@ class Node(ImageNode):
         return f"127.0.0.1:{self.for_engine.server_port}/swarmbus-runtimes/tools:1@{digest}"
 
     def open_cache(self, no_sandbox: str = NO_SANDBOX, limits: Limits = RUNTIME_LIMITS) -> RuntimeCache:
-        return RuntimeCache(self.directory, lambda: self.used, SystemClock(), no_sandbox, limits=limits)
+        return RuntimeCache(self.directory, lambda: self.used, no_sandbox, limits=limits)
 
     def install(self, image: RuntimeImage, cache: RuntimeCache | None = None) -> dict[str, Path]:
         cache = cache or self.open_cache()
@@ -114,9 +112,7 @@ def test_installed_runtime_is_found_without_image_store_until_it_is_removed(node
     assert not list(node.directory.glob(".*"))
 
     node.used.append(names["used"])
-    for name in names.values():
-        os.utime(node.directory / name, (0, SystemClock().wall() - UNUSED_S - 60))
-    restarted.clean_up()
+    restarted.free(Retention(is_known=True))
     assert [each.name for each in node.directory.iterdir() if each.is_dir()] == [names["used"]]
     assert restarted.find_installed(image) is None
 

@@ -283,7 +283,7 @@ def test_node_unpacks_application_only_from_image_store_of_its_stack_and_within_
     layer = pack({"source.py": b"private"})
     digest = upload(shop, layer)
     limits = Limits(1 << 20, 300)
-    cache = AppCache(tmp_path / "programs", tuple, clock, limits=(limits, limits))
+    cache = AppCache(tmp_path / "programs", tuple, limits=(limits, limits))
 
     def get(stack: str, manifest: str) -> Path:
         image = f"127.0.0.1:{STACK_IMAGES_PORT}/{stack}/app:1@{manifest}"

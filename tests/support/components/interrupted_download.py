@@ -14,7 +14,6 @@ import sys
 from pathlib import Path
 
 from swarmbus.agent.drivers.process.app_cache import AppCache
-from swarmbus.kit.runtime.clock import SystemClock
 
 CHANGES = frozenset({"os.mkdir", "os.rename", "os.link", "os.chmod", "os.utime", "os.remove", "os.rmdir"})
 
@@ -24,7 +23,7 @@ def main(image: str, directory: Path) -> None:
     expected_files: list[str] = []
     step = 0
     while is_killed_at(step, image, directory):
-        programs = AppCache(directory, tuple, SystemClock())
+        programs = AppCache(directory, tuple)
         tree = programs.cached_directory_path(programs.get(image, lambda _: None).app)
         found = sorted(str(each.relative_to(tree)) for each in tree.rglob("*"))
         expected_files = expected_files or found
@@ -62,7 +61,7 @@ def get(step: int, image: str, directory: Path) -> None:
             remaining -= 1
 
     sys.addaudithook(audit_hook)
-    AppCache(directory, tuple, SystemClock()).get(image, lambda _: None)
+    AppCache(directory, tuple).get(image, lambda _: None)
 
 
 if __name__ == "__main__":

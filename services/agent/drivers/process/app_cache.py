@@ -4,8 +4,9 @@ An application is an image whose layers are parts of a source directory (``swarm
 application that bundles Python for several architectures lists the layers for each, and a node downloads only those for
 its own architecture.
 
-The cache is in ``<state-dir>/worker/programs`` and has two subdirectories:
+The cache is in ``<state-dir>/worker/programs`` and has three subdirectories:
 
+- ``images/`` holds a record of each image's trees.
 - ``pieces/<digest>/`` holds the files of one layer, which versions of an application share.
 - ``trees/<name>/`` holds a complete application, assembled from hard links to the layers' files. This module calls such
   a directory a tree.
@@ -24,6 +25,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import io
 import json
 import os
 import platform
@@ -31,9 +33,9 @@ import re
 import shutil
 import stat
 import threading
-import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryFile
@@ -42,6 +44,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
+from swarmbus.agent.drivers.process.image_cache import PARTIAL_PREFIX, ImageCache
 from swarmbus.agent.drivers.process.unpack_checks import (
     APP_LIMITS,
     PYTHON_LIMITS,
@@ -52,7 +55,6 @@ from swarmbus.agent.drivers.process.unpack_checks import (
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
-from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory, sync_file_system
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.kit.wire.codec import prepare_type
@@ -60,10 +62,6 @@ from swarmbus.kit.wire.codec import prepare_type
 if TYPE_CHECKING:
     import tarfile
 
-UNUSED_S: Final = 7 * 86400.0
-"""How long an application stays cached after its last task is gone, in case it is needed again."""
-STACK_UNUSED_S: Final = 3600.0
-"""Like ``UNUSED_S``, for an application from a stack's part of the image store."""
 RESERVED_SHARE: Final = 0.05
 """An application from a stack's part of the image store isn't unpacked into this last fraction of the disk."""
 _STACK_TREE_PREFIX: Final = "stack-"
@@ -71,7 +69,6 @@ DOWNLOAD_TIMEOUT_S: Final = 330.0
 """Timeout for a download from the node's registry, which can spend up to five minutes finding a blob on other nodes."""
 DESCRIPTION_BYTES_MAX: Final = 4 << 20
 TASK_DEFAULTS_BYTES_MAX: Final = 64 << 10
-KNOWN_IMAGES_MAX: Final = 256
 PARALLEL_APPS: Final = 2
 PARALLEL_LAYERS: Final = 4
 """Number of layers to download concurrently.
@@ -83,7 +80,6 @@ LINKED_BYTES_MIN: Final = 16 << 20
 _SQLITE: Final = b"SQLite format 3\0"
 MEGABYTE: Final = 1_000_000
 _READ_BYTES: Final = 1 << 20
-_PARTIAL_PREFIX: Final = ".half-"
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _INTERPRETERS: Final = ("python", "node")
@@ -112,14 +108,13 @@ class CachedAppDirectories(NamedTuple):
     """Directories of the application, as relative paths, to put on the PATH of tasks."""
 
 
-class AppCache:
+class AppCache(ImageCache):
     """A node's application cache."""
 
     def __init__(
         self,
         directory: Path,
         used: Callable[[], Iterable[str]],
-        clock: Clock,
         machine: str = platform.machine(),
         limits: tuple[Limits, Limits] = (APP_LIMITS, PYTHON_LIMITS),
     ) -> None:
@@ -128,25 +123,12 @@ class AppCache:
         ``used`` returns the names of the trees that tasks use, and ``machine`` is the node's architecture. ``limits``
         apply to an application's own files and to its Python, respectively.
         """
+        super().__init__(directory / "trees", directory / "images", used)
         self._limits = limits
         self._layers_dir = directory / "pieces"
-        self._trees = directory / "trees"
-        self._used = used
-        self._clock = clock
         self._architecture = normalize_architecture(machine)
-        self._known: dict[str, CachedAppDirectories] = {}
-        """The trees of each application that has been resolved.
-
-        The key is the image's digest and stack, so entries never become stale.
-        """
-        self._locks: weakref.WeakValueDictionary[str, threading.Lock] = weakref.WeakValueDictionary()
-        """One lock per tree, held while the tree is built and freed when it is no longer referenced."""
-        self._guard = threading.Lock()
-        self._active_builds = 0
-        """Number of directory trees being built.
-
-        Cleanup is skipped meanwhile, because their layers would appear unused.
-        """
+        self._builds: dict[str, list[Path]] = {}
+        """The layers of each tree that is being built."""
         self.threads = ThreadPoolExecutor(PARALLEL_APPS, "programs")
         """A dedicated thread pool for downloads, which can take minutes and must not block other tasks."""
 
@@ -155,9 +137,28 @@ class AppCache:
 
         If the application is already being downloaded, wait for that download.
         """
+        with self.hold(image):
+            return self.find_unpacked(image) or self._download(image, on_progress)
+
+    def find_unpacked(self, image: str) -> CachedAppDirectories | None:
+        record = self._read_record(image)
+        return None if record is None else _decode_record(record)
+
+    def adopt(self, image: str, trees: CachedAppDirectories) -> None:
+        """Record an image's existing trees, unless it has a record."""
+        if self.cached_directory_path(trees.app).exists() and self.find_unpacked(image) is None:
+            self._write_record(image, msgspec.json.encode(trees))
+
+    def _get_record_path(self, image: str) -> Path:
+        key = f"{self._architecture} {find_image_stack(image)} {split_image(image)[2]}"
+        return self._records / f"{hashlib.sha256(key.encode()).hexdigest()}.json"
+
+    def _parse_names(self, record: bytes) -> Collection[str]:
+        trees = _decode_record(record)
+        return (trees.app, trees.python) if trees.python else (trees.app,)
+
+    def _download(self, image: str, on_progress: ProgressCallback) -> CachedAppDirectories:
         source, digest = RegistryRepository(image), split_image(image)[2]
-        if (known := self._known.get(source.get_cache_key(digest))) is not None and self._touch_if_all_cached(known):
-            return known
         parts, defaults = source.fetch_description(digest, self._architecture)
         app, *runtime = (
             self._ensure_layers_extracted(layers, source, on_progress, limits)
@@ -166,11 +167,9 @@ class AppCache:
         trees = CachedAppDirectories(app, "".join(runtime), tuple(defaults.env.items()), defaults.path)
         if trees.python:
             for interpreter in _INTERPRETERS:
-                if (executable := self._trees / trees.python / "bin" / interpreter).is_file():
+                if (executable := self._entries / trees.python / "bin" / interpreter).is_file():
                     self._check_executable(executable, source)
-        if len(self._known) >= KNOWN_IMAGES_MAX:
-            self._known.clear()
-        self._known[source.get_cache_key(digest)] = trees
+        self._write_record(image, msgspec.json.encode(trees))
         return trees
 
     def _check_executable(self, program: Path, source: RegistryRepository) -> None:
@@ -188,41 +187,27 @@ class AppCache:
             why = f"this node has {own}" if libc != own else f"{compiled.loader} is not on this node"
             raise Rejected(f"{source.display_name} is built for {libc}, and {why}")
 
-    def _touch_if_all_cached(self, trees: CachedAppDirectories) -> bool:
-        """Return whether all of these trees are cached, and if so, mark them as recently used."""
-        # Hold the lock so that a concurrent cleanup can't remove the unpacked application directories during the check.
-        with self._guard:
-            paths = [self._trees / tree for tree in filter(None, (trees.app, trees.python))]
-            if not all(path.exists() for path in paths):
-                return False
-            for path in paths:
-                os.utime(path)
-            return True
-
     def cached_directory_path(self, tree: str) -> Path:
         """Return a tree's path, for read-only use."""
-        return self._trees / tree
+        return self._entries / tree
 
     def _ensure_layers_extracted(
         self, layers: list[str], source: RegistryRepository, on_progress: ProgressCallback, limits: Limits
     ) -> str:
         tree = hashlib.sha256(" ".join(map(source.get_cache_key, layers)).encode()).hexdigest()
         tree = f"{_STACK_TREE_PREFIX}{tree}" if source.stack else tree
-        with self._guard:
-            lock = self._locks.setdefault(tree, threading.Lock())
-        with lock:
-            if not (self._trees / tree).exists():
+        with self._claim(source.image, tree):
+            if not (self._entries / tree).exists():
                 self.clean_up()
                 with self._guard:
-                    self._active_builds += 1
+                    self._builds[tree] = [self._layer_path(each, source) for each in layers]
                 try:
                     self._build_directory_from_layers(tree, layers, source, on_progress, limits)
                 finally:
                     with self._guard:
-                        self._active_builds -= 1
-                    if not (self._trees / tree).exists():
+                        del self._builds[tree]
+                    if not (self._entries / tree).exists():
                         self.clean_up()  # The build failed. Remove its partial download, because the disk may be full.
-            os.utime(self._trees / tree)
         return tree
 
     def copy_app_to_task_directory(self, directory: Path, tree: str, user: User | None) -> None:
@@ -235,7 +220,7 @@ class AppCache:
         task can replace but not modify. That is safe because only root can modify the cached files.
         """
         can_link = os.geteuid() == 0 and user is not None and user.uid != 0
-        top = self._trees / tree
+        top = self._entries / tree
         for folder, folders, files in os.walk(top):
             target_dir = directory / Path(folder).relative_to(top)
             for each in folders:
@@ -254,29 +239,24 @@ class AppCache:
                     if user is not None:
                         os.chown(target, user.uid, user.gid, follow_symlinks=False)
 
-    def clean_up(self) -> None:
-        """Remove incomplete trees and applications that have been unused for a week, unless a tree is being built."""
-        with self._guard:
-            if not self._active_builds and self._trees.exists():
-                self._remove_unused_entries()
+    def list_paths(self, names: Iterable[str]) -> list[Path]:
+        paths = super().list_paths(names)
+        for tree in tuple(paths):
+            paths.append(listing := tree.with_suffix(".json"))
+            with suppress(FileNotFoundError, ValueError):  # A tree has its own links, so it works without its layers.
+                paths += (self._layers_dir / each.removeprefix("sha256:") for each in json.loads(listing.read_bytes()))
+        return paths
 
-    def _remove_unused_entries(self) -> None:
-        in_use, now = set(self._used()), self._clock.wall()
-        for leftover in (*self._layers_dir.glob(f"{_PARTIAL_PREFIX}*"), *self._trees.glob(f"{_PARTIAL_PREFIX}*")):
-            _remove_directory(leftover)
-        used_layers: set[str] = set()
-        for tree in self._trees.glob("[!.]*"):
-            if tree.suffix:
-                continue
-            parts = tree.with_suffix(".json")
-            unused_s = STACK_UNUSED_S if tree.name.startswith(_STACK_TREE_PREFIX) else UNUSED_S
-            if tree.name in in_use or tree.stat().st_mtime > now - unused_s:
-                used_layers.update(json.loads(parts.read_bytes()))
-                continue
-            remove_atomically(tree)
-            parts.unlink(missing_ok=True)
-        for layer in self._layers_dir.glob("[!.]*"):
-            if f"sha256:{layer.name}" not in used_layers:
+    def clean_up(self) -> None:
+        """Remove incomplete directories, and the layers that no tree has."""
+        with self._guard:
+            if not self._builds:
+                for leftover in list(self._entries.parent.glob(f"*/{PARTIAL_PREFIX}*")):
+                    _remove_directory(leftover)
+            used = set(self.list_paths(self.list_names() | self._builds.keys())).union(*self._builds.values())
+            for listing in set(self._entries.glob("*.json")) - used:
+                listing.unlink()
+            for layer in set(self._layers_dir.glob("[!.]*")) - used:
                 remove_atomically(layer)
 
     def _build_directory_from_layers(
@@ -286,7 +266,7 @@ class AppCache:
             make_directory(self._layers_dir)
             # Let other users traverse this directory, because their tasks run the Python interpreter that is stored in
             # it.
-            make_directory(self._trees, mode=0o711)
+            make_directory(self._entries, mode=0o711)
             missing = [each for each in dict.fromkeys(layers) if not self._layer_path(each, source).exists()]
             total = sum(source.sizes[each] for each in missing)
             temp_bytes = sum(sorted((source.sizes[each] for each in missing), reverse=True)[:PARALLEL_LAYERS])
@@ -311,7 +291,7 @@ class AppCache:
                     on_progress(f"getting {source.display_name}{amount}")
                     next(unpacked)
                     downloaded_bytes += source.sizes[digest]
-            partial_dir = self._create_partial_dir(self._trees)
+            partial_dir = self._create_partial_dir(self._entries)
             for digest in layers:
                 _reject_symlinked_directories(self._layer_path(digest, source), partial_dir, source.display_name)
                 shutil.copytree(
@@ -322,16 +302,16 @@ class AppCache:
                     copy_function=partial(os.link, follow_symlinks=False),
                 )
             check_unpacked_directory(partial_dir, limits, source.display_name)
-            (self._trees / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
+            (self._entries / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
             # Flush before the rename, so that an unpacked directory that has its final name is complete even after a
             # power failure.
-            sync_file_system(self._trees)
-            partial_dir.rename(self._trees / tree)
-            sync_directory(self._trees)
+            sync_file_system(self._entries)
+            partial_dir.rename(self._entries / tree)
+            sync_directory(self._entries)
         except OSError as error:
             kind = NoSpace if error.errno in FULL else Rejected
             raise kind(
-                f"cannot store {source.display_name} in {self._trees.parent}: {error.strerror or error}"
+                f"cannot store {source.display_name} in {self._entries.parent}: {error.strerror or error}"
             ) from error
 
     def _download_and_unpack_layer(self, digest: str, source: RegistryRepository, budget: UnpackLimitTracker) -> None:
@@ -368,7 +348,7 @@ class AppCache:
         return self._layers_dir / source.get_cache_key(digest).removeprefix("sha256:")
 
     def _create_partial_dir(self, folder: Path) -> Path:
-        partial_dir = folder / f"{_PARTIAL_PREFIX}{os.getpid()}-{threading.get_ident()}"
+        partial_dir = folder / f"{PARTIAL_PREFIX}{os.getpid()}-{threading.get_ident()}"
         _remove_directory(partial_dir)
         partial_dir.mkdir(mode=0o755)
         return partial_dir
@@ -378,6 +358,7 @@ class RegistryRepository:
     """The registry repository that an application or a runtime image is downloaded from."""
 
     def __init__(self, image: str) -> None:
+        self.image = image
         self._host, _, self._repository = split_image(image)[0].partition("/")
         self.display_name = image.partition("@")[0].partition("/")[2] or image
         self.sizes: dict[str, int] = {}
@@ -457,13 +438,17 @@ class RegistryRepository:
             raise Temporary(f"waiting for {self.display_name}: a downloaded blob was corrupt")
 
     def fetch_json(self, kind: str, digest: str) -> Any:
-        with TemporaryFile() as file:
+        with io.BytesIO() as file:
             self.download_and_verify(kind, digest, file, DESCRIPTION_BYTES_MAX)
             file.seek(0)
             try:
                 return json.load(file)
             except (ValueError, RecursionError):
                 return None
+
+
+def _decode_record(record: bytes) -> CachedAppDirectories:
+    return msgspec.json.decode(record, type=CachedAppDirectories)
 
 
 def _parse_registry_error(response: bytes) -> str:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from functools import partial
 from typing import ClassVar, Final
 
 from swarmbus.agent.drivers.api import (
@@ -29,18 +28,19 @@ from swarmbus.agent.drivers.api import (
     Handle,
     Option,
     Recovered,
+    Retention,
+    StorageUsage,
     TaskBundle,
 )
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.confinement import find_missing_requirement
 from swarmbus.agent.drivers.local_volumes import restrict_volumes_directory
 from swarmbus.agent.drivers.process import task as process_task
-from swarmbus.agent.drivers.process.app_cache import AppCache
-from swarmbus.agent.drivers.process.prepared_record import read_prepared_record, trees_in_use
-from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
+from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
 from swarmbus.agent.drivers.process.spec import OPTIONS
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.state_access import grant_earlier_tasks_access, grant_tasks_access
+from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient, has_tasks
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
@@ -92,9 +92,8 @@ class ProcessDriver:
                 ports.reserve(prepared.ports)
         if self.name == ProcessDriver.name:
             _refresh_state_access(context)
-        used = partial(trees_in_use, worker_dir / ProcessDriver.name)
-        apps = AppCache(worker_dir / "programs", used, context.clock)
         no_sandbox = await sandbox.unavailable_reason()
+        storage = ProcessStorage(context, no_sandbox)
         self._state = process_task.SharedDriverState(
             directory=directory,
             state_dir=context.state_dir,
@@ -108,18 +107,18 @@ class ProcessDriver:
             ),
             ports=ports,
             files=TaskFileStore.of(context.state_dir),
-            programs=apps,
-            runtimes=RuntimeCache(worker_dir / "runtimes", used, context.clock, no_sandbox),
-            standby=StandbyCopies(apps),
+            storage=storage,
+            free_space=context.free_space,
+            standby=StandbyCopies(storage.apps),
             log=context.log,
             no_sandbox=no_sandbox,
         )
         if reason := self._state.no_sandbox:
             hint = "run `supervisor doctor` on this host"
             context.log.warning("native processes run without a sandbox", reason=reason, hint=hint)
-        await asyncio.to_thread(self._state.programs.clean_up)
         if self.name == ProcessDriver.name:  # The oci driver would remove an installation in progress.
-            await asyncio.to_thread(self._state.runtimes.clean_up)
+            await asyncio.to_thread(storage.apps.clean_up)
+            await asyncio.to_thread(storage.runtimes.clean_up)
 
     async def unload(self) -> None:
         """Shut down the driver. taskd keeps the tasks running, and exits after the last one."""
@@ -175,6 +174,15 @@ class ProcessDriver:
 
     async def discard(self, orphan: Recovered) -> None:
         await self._create_controller(orphan.task_id, None).remove()
+
+    async def measure_storage(self, retention: Retention) -> tuple[StorageUsage, ...]:
+        if self.name != ProcessDriver.name:
+            return ()
+        return await asyncio.to_thread(self._state.storage.measure, retention)
+
+    async def free_storage(self, retention: Retention) -> None:
+        if self.name == ProcessDriver.name:  # Only this driver has the holds of starting tasks.
+            await asyncio.to_thread(self._state.storage.free, retention)
 
     def _create_controller(self, task_id: TaskId, bundle: TaskBundle | None) -> process_task.ProcessController:
         return process_task.ProcessController(task_id, bundle, self._state)

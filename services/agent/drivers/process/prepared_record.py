@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -43,11 +42,3 @@ def read_prepared_record(directory: Path) -> PreparedTaskRecord | None:
         return msgspec.json.decode((directory / "prepared.json").read_bytes(), type=PreparedTaskRecord)
     except FileNotFoundError:
         return None
-
-
-def trees_in_use(directory: Path) -> Iterator[str]:
-    """Yield the names of the cached applications and runtimes that the tasks in a driver's directory use."""
-    for each in directory.glob("*"):
-        prepared = read_prepared_record(each)
-        if prepared is not None:
-            yield from filter(None, (prepared.program, prepared.python, *prepared.runtimes.values()))

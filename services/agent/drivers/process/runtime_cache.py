@@ -23,9 +23,7 @@ import signal
 import stat
 import subprocess
 import sys
-import threading
-import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -44,56 +42,48 @@ from swarmbus.agent.drivers.process.app_cache import (
     PARALLEL_APPS,
     PARALLEL_LAYERS,
     RESERVED_SHARE,
-    STACK_UNUSED_S,
-    UNUSED_S,
     ProgressCallback,
     RegistryRepository,
 )
+from swarmbus.agent.drivers.process.image_cache import PARTIAL_PREFIX, ImageCache
 from swarmbus.agent.drivers.process.unpack_checks import Limits, UnpackLimitTracker, check_unpacked_directory
 from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
 from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimeImage, RuntimePackage
-from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.dynamic_users import derive_user_id
-from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory, sync_file_system, write_atomic
+from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic
 from swarmbus.kit.wire.codec import prepare_type
 
 RUNTIME_LIMITS: Final = Limits(8 << 30, 200_000)
 INSTALL_TIMEOUT_S: Final = 900.0
 SPACE_FACTOR: Final = 6
 """An installation needs about this many times the size of its packages."""
-IMAGE_RECORDS_MAX: Final = 256
 PREFIX_BYTES_MAX: Final = 200
 """Compiled files of conda packages have 255 bytes of space for the path of the installation."""
 ERROR_BYTES_MAX: Final = 500
 _INSTALLER: Final = Path(__file__).with_name("runtime_installer.py")
 _STACK_PREFIX: Final = "stack-"
-_PARTIAL_PREFIX: Final = ".half-"
 _NAME_LENGTH: Final = 32
 
 
-class RuntimeCache:
+class RuntimeCache(ImageCache):
     """A node's installed runtimes. Its methods block, and are thread-safe."""
 
     def __init__(
         self,
         directory: Path,
         used: Callable[[], Iterable[str]],
-        clock: Clock,
         no_sandbox: str,
         machine: str = platform.machine(),
         limits: Limits = RUNTIME_LIMITS,
     ) -> None:
         """``used`` returns the names of the directories that tasks use. ``no_sandbox`` is why there is no sandbox."""
+        super().__init__(directory, directory, used)
         self._directory = directory
-        self._used = used
-        self._clock = clock
         self._no_sandbox = no_sandbox
         self._architecture = normalize_architecture(machine)
         self._limits = limits
-        self._locks: weakref.WeakValueDictionary[str, threading.Lock] = weakref.WeakValueDictionary()
-        self._guard = threading.Lock()
         self._staging: set[Path] = set()
         """The directories of the installations in progress."""
         self.threads = ThreadPoolExecutor(PARALLEL_APPS, "runtimes")
@@ -102,16 +92,9 @@ class RuntimeCache:
         return self._directory / name
 
     def find_installed(self, image: str) -> dict[str, str] | None:
-        """Return the result of an earlier ``install`` if it is still valid, and mark its directories as used."""
-        record = self._get_record_path(image)
-        with self._guard:
-            try:
-                names = msgspec.json.decode(record.read_bytes(), type=dict[str, str])
-                for path in (record, *map(self.get_path, names.values())):
-                    os.utime(path)
-            except (OSError, msgspec.DecodeError):
-                return None
-        return names
+        """Return the result of an earlier ``install`` if it is still valid."""
+        record = self._read_record(image)
+        return None if record is None else msgspec.json.decode(record, type=dict[str, str])
 
     def install(self, image: str, on_progress: ProgressCallback) -> dict[str, str]:
         """Install an image's missing runtimes, and return their directories' names. Raises Temporary or Rejected."""
@@ -119,9 +102,9 @@ class RuntimeCache:
         try:
             make_directory(self._directory, mode=0o711)
             runtimes = self._fetch_runtimes(source, split_image(image)[2])
-            names = {name: self._ensure_installed(runtime, source, on_progress) for name, runtime in runtimes.items()}
-            with self._guard:
-                write_atomic(self._get_record_path(image), msgspec.json.encode(names))
+            with self.hold(image):
+                names = {name: self._ensure_installed(each, source, on_progress) for name, each in runtimes.items()}
+                self._write_record(image, msgspec.json.encode(names))
         except OSError as error:
             kind = NoSpace if error.errno in FULL else Rejected
             reason = error.strerror or error
@@ -129,22 +112,13 @@ class RuntimeCache:
         return names
 
     def clean_up(self) -> None:
-        """Remove interrupted installations, and the runtimes that have been unused for as long as cached applications."""
+        """Remove interrupted installations."""
         with self._guard:
-            if not self._directory.exists():
-                return
-            in_use, now = set(self._used()), self._clock.wall()
             for path in set(self._directory.glob(".*")) - self._staging:
                 remove_tree(str(path))
-            newest_first = sorted(self._directory.glob("[!.]*"), key=lambda each: -each.stat().st_mtime)
-            for record in [each for each in newest_first if each.suffix][IMAGE_RECORDS_MAX:]:
-                record.unlink()
-            for path in (each for each in newest_first if not each.suffix):
-                unused_s = STACK_UNUSED_S if path.name.startswith(_STACK_PREFIX) else UNUSED_S
-                if path.name in in_use:
-                    os.utime(path)
-                elif path.stat().st_mtime < now - unused_s:
-                    remove_atomically(path)
+
+    def _parse_names(self, record: bytes) -> Collection[str]:
+        return msgspec.json.decode(record, type=dict[str, str]).values()
 
     def _get_record_path(self, image: str) -> Path:
         return self._directory / f"{self._compute_key(find_image_stack(image), split_image(image)[2])}.json"
@@ -174,13 +148,9 @@ class RuntimeCache:
         appended = msgspec.json.encode(runtime.appended, order="sorted")
         key = self._compute_key(source.stack, f"{contents} {appended.decode()}")
         name = f"{_STACK_PREFIX}{key}" if source.stack else key
-        with self._guard:
-            lock = self._locks.setdefault(name, threading.Lock())
-        with lock:
-            with self._guard:
-                if self.get_path(name).exists():
-                    os.utime(self.get_path(name))
-                    return name
+        with self._claim(source.image, name):
+            if self.get_path(name).exists():
+                return name
             self.clean_up()
             self._check_node(runtime, source, self.get_path(name))
             with self._create_staging_directory() as staging:
@@ -193,7 +163,6 @@ class RuntimeCache:
                 remove_tree(str(staging / "cache"))  # This leaves less for the flush to write.
                 remove_tree(str(staging / "packages"))
                 sync_file_system(self._directory)
-                os.utime(staging / "prefix")
                 (staging / "prefix").rename(self.get_path(name))
                 sync_directory(self._directory)
         return name
@@ -216,7 +185,7 @@ class RuntimeCache:
     @contextmanager
     def _create_staging_directory(self) -> Iterator[Path]:
         with self._guard:
-            staging = Path(mkdtemp(prefix=_PARTIAL_PREFIX, dir=self._directory))
+            staging = Path(mkdtemp(prefix=PARTIAL_PREFIX, dir=self._directory))
             self._staging.add(staging)
         try:
             yield staging

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from signal import SIGKILL
@@ -43,13 +43,13 @@ from swarmbus.agent.drivers.isolation.sandbox import may_read_keys
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
 from swarmbus.agent.drivers.process import spec as process_spec
 from swarmbus.agent.drivers.process import task_logs
-from swarmbus.agent.drivers.process.app_cache import AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.process.app_cache import FULL, CachedAppDirectories
 from swarmbus.agent.drivers.process.exec import exec_before_task_start, exec_in_running_task, read_task_processes
 from swarmbus.agent.drivers.process.hosts import write_hosts_file
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord, read_prepared_record
-from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies, StandbyCopy
 from swarmbus.agent.drivers.process.state_access import grant_tasks_access
+from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient
 from swarmbus.agent.drivers.process.user_entries import has_passwd_entry, write_user_entries
 from swarmbus.agent.drivers.process.volumes import (
@@ -98,8 +98,8 @@ class SharedDriverState(Struct, frozen=True, kw_only=True):
     client: TaskdClient
     ports: PortRange
     files: task_files.TaskFileStore
-    programs: AppCache
-    runtimes: RuntimeCache
+    storage: ProcessStorage
+    free_space: Callable[[], Awaitable[None]]
     standby: StandbyCopies
     log: Log
     no_sandbox: str = ""
@@ -141,6 +141,15 @@ class ProcessController:
         self._validate_task(bundle)
         if read_prepared_record(self._directory) is not None:
             raise api.AlreadyPrepared("the task is already prepared")
+        image, storage = self._get_app_image_name(bundle), self._state.storage
+        with storage.apps.hold(image), storage.runtimes.hold(image):
+            try:
+                await self._prepare_files(bundle)
+            except api.NoSpace:
+                await self._state.free_space()
+                await self._prepare_files(bundle)
+
+    async def _prepare_files(self, bundle: api.TaskBundle) -> None:
         program = await self._download_app_files(bundle)
         runtimes = await self._install_runtimes(bundle)
         ports = self._choose_ports(bundle)
@@ -150,9 +159,13 @@ class ProcessController:
             # Write the files in a thread so that the event loop isn't blocked. Disks are slow, and a thousand tasks may
             # arrive simultaneously.
             await await_completion(asyncio.get_running_loop().run_in_executor(None, write))
-        except BaseException:
+        except BaseException as error:
             if read_prepared_record(self._directory) is None:
                 self._ports.release(ports)
+                if isinstance(error, OSError) and error.errno in FULL:
+                    if program.app:  # A partial copy would leave the disk full.
+                        await asyncio.to_thread(remove_tree, str(self._directory / "work"))
+                    raise api.NoSpace(f"cannot create the task's files: {error.strerror}") from error
             raise
 
     async def start(self) -> api.Handle:
@@ -384,8 +397,8 @@ class ProcessController:
             volumes=self._ensure_volume_directories(bundle, prepared.isolation),
             isolation=prepared.isolation,
             network=prepared.network,
-            python=self._state.programs.cached_directory_path(prepared.python) if prepared.python else None,
-            runtimes={name: self._state.runtimes.get_path(each) for name, each in prepared.runtimes.items()},
+            python=self._state.storage.apps.cached_directory_path(prepared.python) if prepared.python else None,
+            runtimes={name: self._state.storage.runtimes.get_path(each) for name, each in prepared.runtimes.items()},
             app_env=prepared.app_env,
             app_path=prepared.app_path,
             environment="".join(self._get_secret_env_files()),
@@ -438,12 +451,15 @@ class ProcessController:
         image = self._get_app_image_name(bundle)
         if not image or is_runtime_image(image):
             return CachedAppDirectories("")
-        loop, programs = asyncio.get_running_loop(), self._state.programs
+        loop, programs = asyncio.get_running_loop(), self._state.storage.apps
+        # Check this outside the cache's threads, which may all be waiting for the image store.
+        if (unpacked := await asyncio.to_thread(self._state.storage.find_app, image)) is not None:
+            return unpacked
         return await loop.run_in_executor(programs.threads, programs.get, image, self._build_progress_callback())
 
     async def _install_runtimes(self, bundle: api.TaskBundle) -> dict[str, str]:
         """Install the runtimes of the task's image, and return the names of their directories in the cache."""
-        image, runtimes = self._get_app_image_name(bundle), self._state.runtimes
+        image, runtimes = self._get_app_image_name(bundle), self._state.storage.runtimes
         if not is_runtime_image(image):
             return {}
         # Check this outside the cache's threads, which may all be busy with other installations.
@@ -476,7 +492,7 @@ class ProcessController:
             user = process_spec.get_effective_user(bundle.container, isolation)
             self._state.standby.provide_app_files(self._directory / "work", program.app, user, standby)
         if program.python:
-            self._grant_access(self._state.programs.cached_directory_path(program.python), bundle, isolation)
+            self._grant_access(self._state.storage.apps.cached_directory_path(program.python), bundle, isolation)
         is_exempt = isolation is None and wants_default_isolation(bundle.container) and can_switch_users()
         files = self._write_secrets_and_configs(bundle, ports, isolation)
         prepared = PreparedTaskRecord(
