@@ -102,7 +102,8 @@ async def _package_directory(
     # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
     # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
     stack = app if all(is_confined(each.task) for each in owners) else ""
-    return PackagedApp(program, tag, [each.summary for each in toolchains], warnings, is_deployed, stack)
+    runtimes = ", ".join(each.version for each in toolchains if each.version)
+    return PackagedApp(program, tag, [each.summary for each in toolchains], warnings, is_deployed, stack, runtimes)
 
 
 def _build_image(
@@ -140,6 +141,7 @@ def _build_image(
         choose_architectures=lambda: choose_architectures(nodes, owners, detect_binary_platforms(folder, files)),
         report=report,
         canceled=canceled,
+        updates_runtimes=build.updates_runtimes,
     )
     toolchains = packaging.prepare_toolchains(request)
     runtimes = [path for each in toolchains for paths in each.runtimes.values() for path in paths]

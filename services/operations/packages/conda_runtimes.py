@@ -1,7 +1,7 @@
 """Installs packages from conda-forge in the build cache, for the deploying host or for the nodes.
 
 A selection is resolved once, and its lock is stored next to the downloaded packages. Later deployments therefore need no
-network, and produce the same layers.
+network, and produce the same layers, until one of them updates the lock.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from swarmbus.operations.packages.downloads import (
     get_package_path,
 )
 from swarmbus.operations.packages.locks import LockedRuntime
-from swarmbus.operations.packages.runtime_request import RuntimeRequest
+from swarmbus.operations.packages.runtime_request import RuntimeRequest, build_update_error
 from swarmbus.operations.packages.solver import resolve_packages
 
 CONNECT_TIMEOUT_S: Final = 10.0
@@ -89,20 +89,28 @@ class CondaSelection(NamedTuple):
         request.report(f"using {name} from {CHANNEL}, because the usual download failed: {cause}")
         return runtime
 
+    def update(self, request: RuntimeRequest, series: str) -> None:
+        """If the request is for an update, lock the newest packages of a series such as ``3.12``.
+
+        Does nothing without an earlier lock. Raises FailedPrecondition, and then leaves that lock unchanged.
+        """
+        if not request.updates_runtimes or (stored := self._read_lock()) is None:
+            return
+        limits = f"{series}.*,>={stored.version}"
+        versions = ["|".join(f"{part},{limits}" for part in each.split("|")) for each in self.versions]
+        try:
+            lock = self._replace(versions=versions)._resolve(request)
+            self._unpack(request, lock)
+            self._lock_path.write_bytes(msgspec.json.encode(lock))
+        except (FailedPrecondition, Unavailable, OSError) as error:
+            raise build_update_error(f"{self.recipe.title} {stored.version}", error) from None
+
     def install(self, request: RuntimeRequest) -> CondaRuntime:
         """Return the runtime, installing it if necessary. Raises Unavailable."""
         stored = self._read_lock()
-
-        def fill(prefix: Path) -> None:
-            title = f"{self.recipe.title} {lock.version}"
-            _run_cancelable(request, download_packages(lock.packages, title, request.report))
-            for package in lock.packages:
-                unpack_package(get_package_path(package), prefix, self.recipe.files)
-            self.recipe.finish(prefix)
-
         try:
             lock = stored or self._resolve(request)
-            prefix = get_or_build_directory(request.cache / "conda", self._compute_key(lock), request.clock, fill)
+            prefix = self._unpack(request, lock)
         except (FailedPrecondition, OSError) as error:
             if request.canceled.is_set():
                 raise
@@ -115,6 +123,16 @@ class CondaSelection(NamedTuple):
                 self._lock_path.parent.mkdir(parents=True, exist_ok=True)
                 self._lock_path.write_bytes(msgspec.json.encode(lock))
         return CondaRuntime(prefix, lock.version)
+
+    def _unpack(self, request: RuntimeRequest, lock: LockedRuntime) -> Path:
+        def fill(prefix: Path) -> None:
+            title = f"{self.recipe.title} {lock.version}"
+            _run_cancelable(request, download_packages(lock.packages, title, request.report))
+            for package in lock.packages:
+                unpack_package(get_package_path(package), prefix, self.recipe.files)
+            self.recipe.finish(prefix)
+
+        return get_or_build_directory(request.cache / "conda", self._compute_key(lock), request.clock, fill)
 
     @property
     def _lock_path(self) -> Path:

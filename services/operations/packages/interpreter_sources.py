@@ -17,8 +17,9 @@ from swarmbus.operations.packages.interpreters import (
     ensure_interpreter,
     ensure_interpreter_directory,
     find_interpreter,
+    install_newest_patch,
 )
-from swarmbus.operations.packages.runtime_request import RuntimeRequest
+from swarmbus.operations.packages.runtime_request import RuntimeRequest, build_update_error
 from swarmbus.operations.packages.uv import UvFailed
 
 OLDEST_MINOR: Final = 8
@@ -76,6 +77,21 @@ def ensure_app_interpreter(request: RuntimeRequest, wanted: str) -> Interpreter:
         return _describe_runtime(_select_for_host(wanted).install_as_fallback(request, _summarize(error)), wanted)
 
 
+def update_app_interpreter(request: RuntimeRequest, current: Interpreter) -> None:
+    """Install the newest patch release, which the interpreter's request then selects. Raises FailedPrecondition."""
+    name = f"Python {current.target.full_version}"
+    if current.request == current.target.full_version:
+        request.report(f"warning: the application pins {name}; to update it, specify {current.target.minor_version}")
+    if current.is_from_conda:
+        _select_for_host(current.request).update(request, current.target.minor_version)
+        return
+    try:
+        install_newest_patch(current)
+    except UvFailed as error:
+        raise build_update_error(name, _summarize(error)) from None
+    request.report("note: uv may lack the Python releases that are newer than itself, so keep uv up to date")
+
+
 def ensure_node_interpreter(request: RuntimeRequest, local: Interpreter, architecture: str) -> Path:
     """Return the directory of an equivalent interpreter for nodes, or for this host. Raises Unavailable."""
     if local.is_from_conda and architecture in {"", get_host_platform()}:
@@ -84,6 +100,7 @@ def ensure_node_interpreter(request: RuntimeRequest, local: Interpreter, archite
     versions = [f"{each},{allowed}" for each in same for allowed in _convert_request(local.request)]
     selection = CondaSelection(_RECIPE, versions, architecture)
     if local.is_from_conda or selection.find(request):
+        selection.update(request, local.target.minor_version)
         return selection.install(request).prefix
     try:
         return ensure_interpreter_directory(local, architecture, retries=0)

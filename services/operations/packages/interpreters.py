@@ -65,6 +65,22 @@ def ensure_interpreter(request: str, *, retries: int = 3) -> Interpreter:
     return found
 
 
+def install_newest_patch(interpreter: Interpreter) -> None:
+    """Install the newest release of an interpreter's minor version that satisfies its request. Raises UvFailed."""
+    flags = ("--no-config", "--managed-python", "--only-downloads", "--all-versions", "--output-format=json")
+    target = interpreter.target
+    newer = [
+        (int(patch), each["key"])
+        for each in json.loads(run_uv("python", "list", *flags, interpreter.request))
+        if (patch := each["version"].removeprefix(f"{target.minor_version}.")).isdigit()
+        and int(patch) > target.version[2]
+        and each["implementation"] == target.implementation
+        and each["variant"] == (interpreter.name.partition("+")[2] or "default")
+    ]
+    if newer:
+        _install(1, max(newer)[1])
+
+
 def ensure_interpreter_directory(interpreter: Interpreter, architecture: str, *, retries: int = 3) -> Path:
     """Return the directory of the same interpreter for Linux nodes, installed next to the local one. Raises UvFailed.
 

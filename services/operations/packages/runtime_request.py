@@ -8,6 +8,7 @@ from threading import Event
 
 from msgspec import Struct, field
 
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.clock import Clock
 
 
@@ -19,3 +20,11 @@ class RuntimeRequest(Struct, frozen=True, kw_only=True):
     """Prints a progress message."""
     canceled: Event = field(default_factory=Event)
     """Set when the caller is interrupted, which stops the running download or build command."""
+    updates_runtimes: bool = False
+    """Whether to fetch the newest patch release of each runtime, instead of reusing an installed one."""
+
+
+def build_update_error(runtime: str, cause: object) -> FailedPrecondition:
+    error = FailedPrecondition(f"cannot update {runtime}: {cause}")
+    error.add_note("check your connection; to keep the installed version, deploy without --update-runtimes")
+    return error

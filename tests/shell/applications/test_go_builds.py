@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.packaging import build_app_files
@@ -55,3 +56,22 @@ def test_go_compiler_builds_runnable_program(tmp_path: Path, monkeypatch: pytest
     request = create_build_request(tmp_path, files, "shop", architectures=(platform.machine(),))
     built, _ = build_app_files(request, [prepare_go(request)])
     assert subprocess.check_output(built / "bin/shop", stderr=subprocess.STDOUT) == b"hello\n"
+
+
+def test_go_update_selects_newest_patch_of_module_toolchain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = """#!/bin/sh
+    [ -f go.mod ] && version=go1.24.2 || version=go1.22.0
+    case "$*" in
+        env*) printf '{"GOVERSION": "%s", "GOROOT": "/missing"}' $version;;
+        list*go@1.24) echo go1.24.11;;
+        version) [ "$GOPROXY" != off ];;
+    esac"""
+    monkeypatch.setenv("PATH", str(write_files(tmp_path / "tools", {"go": script})), prepend=os.pathsep)
+    monkeypatch.setenv("GOPROXY", "off")
+    request = create_build_request(tmp_path, FILES, "shop")
+    with pytest.raises(FailedPrecondition, match="cannot update Go"):
+        prepare_go(replace(request, updates_runtimes=True))
+    assert prepare_go(request).version == "Go 1.24.2"
+    monkeypatch.delenv("GOPROXY")
+    assert prepare_go(replace(request, updates_runtimes=True)).version == "Go 1.24.11"
+    assert prepare_go(request).host_env["GOTOOLCHAIN"] == "go1.24.11"

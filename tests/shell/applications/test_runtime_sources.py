@@ -14,15 +14,21 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from swarmbus.features.applications.builders.node.installation_sources import convert_range
+from swarmbus.features.applications.builders.node.distributions import NodeInstallation
+from swarmbus.features.applications.builders.node.installation_sources import convert_range, update_host_node
 from swarmbus.features.applications.builders.packaging import prepare_toolchains
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.elf_edits import add_library_path
-from swarmbus.operations.packages.interpreter_sources import ensure_app_interpreter, ensure_node_interpreter
+from swarmbus.operations.packages.interpreter_sources import (
+    ensure_app_interpreter,
+    ensure_node_interpreter,
+    update_app_interpreter,
+)
 from swarmbus.operations.packages.solver import SUBDIRECTORIES
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.inputs.source_apps import create_build_request
@@ -132,6 +138,12 @@ def test_python_comes_from_uv_when_its_download_works(tmp_path: Path, monkeypatc
     assert (found.target.full_version, found.is_from_conda) == (platform.python_version(), False)
     assert list((tmp_path / "interpreters").glob("cpython-*/bin"))
 
+    releases = {"python": release, "patch": release | {"patch": patch + 1}, "minor": release | {"minor": minor + 1}}
+    (tmp_path / "releases.json").write_text(json.dumps(releases))
+    update_app_interpreter(create_build_request(tmp_path, {}), found._replace(request=f">=3.{minor}"))
+    installed = {each.resolve().name.split("-")[1] for each in (tmp_path / "interpreters").glob("cpython-*")}
+    assert installed == {f"3.{minor}.{patch}", f"3.{minor}.{patch + 1}"}
+
 
 @pytest.mark.parametrize(
     ("files", "cause", "variable"),
@@ -175,3 +187,48 @@ def test_runtime_that_needs_libatomic_gets_it_or_warning(tmp_path: Path, channel
     shutil.copytree(libraries, tmp_path / "runtime", dirs_exist_ok=True)
     # The loader's error shows that the uploaded library takes precedence over the host's.
     assert b"bin/../lib/libatomic.so.1" in subprocess.run(program, capture_output=True, check=False).stderr
+
+
+def test_nodejs_update_stays_in_major_version_and_applies_to_later_deployments(tmp_path: Path, channel: Path) -> None:
+    files = {"bin/node": "#!/bin/sh", "lib/node_modules/npm/package.json": '{"version": "10"}'}
+    request = create_build_request(tmp_path, {"package.json": "{}"}, "npm start", architectures=(NATIVE_ARCH,))
+    update = replace(request, updates_runtimes=True)
+    for version, used, expected in (
+        ("22.3.0", request, "22.3.0"),
+        ("22.4.1", request, "22.3.0"),
+        ("24.0.0", update, "22.4.1"),
+        ("22.4.2", update, "22.4.2"),
+    ):
+        publish(channel, NATIVE_ARCH, "nodejs", version, files)
+        assert prepare_toolchains(used)[0].version == f"Node.js {expected}"
+    shutil.rmtree(channel)
+    with pytest.raises(FailedPrecondition, match="cannot update Node"):
+        prepare_toolchains(update)
+    assert prepare_toolchains(request)[0].version == "Node.js 22.4.2"
+
+
+def test_nodejs_update_replaces_local_node_with_official_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (release := tmp_path / "mirror/v22.4.1").mkdir(parents=True)
+    name = f"node-v22.4.1-linux-{'x64' if NATIVE_ARCH == 'x86_64' else 'arm64'}.tar.gz"
+    digest = hashlib.sha256(write_archive(release / name, {"node/bin/node": "#!/bin/sh"}).read_bytes()).hexdigest()
+    (release / "SHASUMS256.txt").write_text(f"{digest}  {name}")
+    (release.parent / "index.json").write_text('[{"version": "v24.0.0"}, {"version": "v22.4.1"}]')
+    monkeypatch.setenv("NODEJS_ORG_MIRROR", release.parent.as_uri())
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")
+    request, local = create_build_request(tmp_path, {"app.js": ""}), NodeInstallation(tmp_path, tmp_path, (22, 3, 0))
+    requests = (request, replace(request, updates_runtimes=True), request)
+    assert [update_host_node(each, local).version for each in requests] == [(22, 3, 0), (22, 4, 1), (22, 4, 1)]
+
+
+@needs_uv
+def test_python_update_fetches_newest_patch_from_conda_forge(tmp_path: Path, channel: Path) -> None:
+    request = create_build_request(tmp_path, {"app.py": ""})
+    for version in ((3, 12, 1), (3, 12, 10), (3, 13, 0)):
+        script = f"#!/bin/sh\necho '{json.dumps([version, 'cpython', 'cpython-312'])}'"
+        publish(channel, NATIVE_ARCH, "python", ".".join(map(str, version)), {"bin/python3": script})
+        current = ensure_app_interpreter(request, ">=3.12")
+    assert current.target.version == (3, 12, 1)
+    update_app_interpreter(replace(request, updates_runtimes=True), current)
+    assert ensure_app_interpreter(request, ">=3.12").target.version == (3, 12, 10)

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
+from swarmbus.features.applications.builders.runtime_updates import RuntimeUpdate
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.go import GO_MOD, GoProgram, list_go_programs
@@ -20,16 +21,21 @@ from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.source_tree import find_source_files, read_optional_text
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.cancelable_process import run_cancelable
 from swarmbus.operations.images.platforms import GO_ARCHITECTURES
+from swarmbus.operations.packages.runtime_request import build_update_error
 
 DISABLE_VARIABLE: Final = "DISABLE_GO"
 TIMEOUT_S: Final = 60.0
+DOWNLOAD_TIMEOUT_S: Final = 900.0
 _DOWNLOAD_SETTINGS: Final = (
     "GOCACHE", "GOMODCACHE", "GOPATH", "GOPROXY", "GONOPROXY", "GOPRIVATE", "GOSUMDB", "GONOSUMDB", "GOINSECURE",
     "GOAUTH", "GOVCS", "GOTOOLCHAIN",
 )  # fmt: skip  # several items per line
 _USES_C: Final = re.compile(r'(?m)^import "C"|"github\.com/mattn/go-sqlite3"|"gorm\.io/driver/sqlite"')
 """Matches source that needs cgo. Without cgo, these SQLite drivers compile, but fail when they are used."""
+_SWITCHING_MINOR: Final = 21
+"""Go 1.21 is the first version that supports GOTOOLCHAIN."""
 _OTHER_PLATFORM: Final = "build constraints exclude all Go files"
 _HINT: Final = (
     "fix the error above; if modules can't be downloaded, set GOPROXY to a proxy that you can reach, or run "
@@ -45,6 +51,10 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
     if not (programs := _select_programs(request, tokens)):
         return None
     settings = _read_go_settings()
+    version = _read_module_version(request) or settings["GOVERSION"]
+    if newer := _find_newer_toolchain(request, version):
+        settings["GOTOOLCHAIN"] = settings["GOVERSION"] = version = newer
+    version = f"Go {version.removeprefix('go')}"
     architectures = list(request.choose_architectures().nodes)
     sources = find_source_files(request.directory, ".go")
     uses_c = any(_USES_C.search(read_optional_text(request.directory / each)) for each in sources)
@@ -53,7 +63,8 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
         env["GOARCH"] = GO_ARCHITECTURES[architectures[0]]
     paths = ", ".join(f"bin/{each.name}" for each in programs)
     return Toolchain(
-        summary=f"{'built' if request.command else paths} from Go {settings['GOVERSION'].removeprefix('go')}",
+        summary=f"{'built' if request.command else paths} from {version}",
+        version=version,
         warnings=(f"the go command isn't uploaded to the nodes; run {paths} instead",) if "go" in tokens else (),
         task_path=("bin",),
         build_path=(Path(settings["GOROOT"], "bin"),),
@@ -92,6 +103,49 @@ def _list_lines(program: GoProgram, architectures: list[str]) -> Iterator[str]:
     for each in architectures:
         yield f"GOARCH={GO_ARCHITECTURES[each]} go build -o bin/{name}.{each} {package}"
     yield rf"""printf '#!/bin/sh\nexec "$0.$(uname -m)" "$@"\n' > bin/{name} && chmod +x bin/{name}"""
+
+
+def _run_go(request: BuildRequest, directory: Path, *args: str, toolchain: str = "") -> str:
+    """Return the output of a command that may first download a toolchain. Raises FailedPrecondition."""
+    env = {**os.environ, "GOFLAGS": ""} | ({"GOTOOLCHAIN": toolchain} if toolchain else {})
+    done = run_cancelable(("go", *args), f"go {args[0]}", request.canceled, DOWNLOAD_TIMEOUT_S, cwd=directory, env=env)
+    if done.returncode:
+        raise FailedPrecondition(done.stderr.strip())
+    return done.stdout.strip()
+
+
+def _read_module_version(request: BuildRequest) -> str:
+    """Return the toolchain that the module selects, such as ``go1.24.3``, which can be newer than the installed one."""
+    try:
+        output = _run_go(request, request.directory, "env", "-json", toolchain=request.env.get("GOTOOLCHAIN", ""))
+    except FailedPrecondition:  # The build reports the same error, with a remedy.
+        return ""
+    return str(json.loads(output)["GOVERSION"])
+
+
+def _find_newer_toolchain(request: BuildRequest, current: str) -> str:
+    """Return the patch release that this or an earlier update selected, if any. Raises FailedPrecondition."""
+    name, record = f"Go {current.removeprefix('go')}", RuntimeUpdate(request, current)
+    if request.env.get("GOTOOLCHAIN"):
+        if request.updates_runtimes:
+            request.report(f"warning: the application's GOTOOLCHAIN selects {name}; to update it, unset that variable")
+        return ""
+    if not request.updates_runtimes:
+        return record.read_version()
+    found = re.match(r"go1\.(\d+)(?:\.(\d+))?", current)
+    if found is None or int(found[1]) < _SWITCHING_MINOR:
+        error = FailedPrecondition(f"cannot update {name}: it can't download other toolchains")
+        error.add_note("install a current Go from https://go.dev/dl/ and deploy again")
+        raise error
+    try:
+        newest = _run_go(request, Path("/"), "list", "-m", "-f", "go{{.Version}}", f"go@1.{found[1]}")
+        patch = newest.removeprefix(f"go1.{found[1]}.")
+        if patch.isdigit() and int(patch) > int(found[2] or -1):
+            _run_go(request, Path("/"), "version", toolchain=newest)  # Downloads and verifies the toolchain.
+            record.store_version(newest)
+    except FailedPrecondition as failure:
+        raise build_update_error(name, failure) from None
+    return record.read_version()
 
 
 def _read_go_settings() -> dict[str, str]:

@@ -83,7 +83,9 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     """The runtime, environment, and build commands that one language adds to an application."""
 
     summary: str
-    """A description for the deployment's first line, such as ``12 packages from uv.lock, Python 3.12``."""
+    """A description for the deployment's first line, such as ``12 packages from uv.lock, Python 3.12.4``."""
+    version: str = ""
+    """The runtime that the image contains, such as ``Python 3.12.4``. Empty if only the build uses one."""
     warnings: tuple[str, ...] = ()
     runtimes: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     """Directories to ship alongside the application's files, by node architecture.

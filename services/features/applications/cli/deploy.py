@@ -42,7 +42,7 @@ from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 
 _REPEATED_FLAGS: Final = (
     "name", "ttl", "replace", "prune", "allow-unset-variables", "with-registry-auth", "drop-settings",
-    "check-path", "timeout", "stable", "failure-action",
+    "check-path", "timeout", "stable", "failure-action", "update-runtimes",
 )  # fmt: skip  # several items per line
 """The flags that the suggested ``deploy --setup`` keeps."""
 
@@ -110,7 +110,7 @@ def _validate_flags(flags: argparse.Namespace) -> None:
         raise InvalidArgument.at(
             "--dry-run", f"cannot be combined with {rollback_flag or '--print'}", hint="remove one of them"
         )
-    for other in ("print", "prune", "replace", "ttl", "compose_file"):
+    for other in ("print", "prune", "replace", "ttl", "compose_file", "update_runtimes"):
         if getattr(flags, other) and (rollback_flag or (flags.print and other != "print")):
             name = f"--{other.replace('_', '-')}"
             raise InvalidArgument.at(
@@ -130,6 +130,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         env_files=tuple(map(Path, flags.env_file)),
         allows_unset_variables=flags.allow_unset_variables,
         prune=flags.prune,
+        updates_runtimes=flags.update_runtimes,
         take_over=flags.replace,
         ttl=flags.ttl,
         drops_settings=flags.drop_settings,

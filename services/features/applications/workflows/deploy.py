@@ -48,6 +48,7 @@ async def deploy_directory(
     check_path: str | None = AS_BEFORE,
     failure_action: Literal["rollback", "pause"] = "rollback",
     drop_settings: bool = False,
+    update_runtimes: bool = False,
     progress: ProgressCallback | None = None,
 ) -> DeployResult:
     """Deploy a directory with a Procfile or stack file as ``swarmctl deploy`` does, and wait until it converges.
@@ -68,6 +69,8 @@ async def deploy_directory(
         raise InvalidArgument.at(
             "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
         )
+    if update_runtimes and (dry_run or rollback):
+        raise InvalidArgument.at("update_runtimes", "cannot be combined with dry_run or rollback")
     options = DeployOptions(
         name=name or "",
         timeout_s=timeout_s,
@@ -76,6 +79,7 @@ async def deploy_directory(
         env_files=to_absolute_paths(env_files),
         allows_unset_variables=allow_unset_variables,
         prune=prune,
+        updates_runtimes=update_runtimes,
         resolve_image=resolve_image,
         with_registry_auth=with_registry_auth,
         take_over=replace_existing,

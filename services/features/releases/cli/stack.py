@@ -155,6 +155,11 @@ def _add_drop_settings_flag(parser: CommandParser) -> None:
     )
 
 
+def _add_update_runtimes_flag(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--update-runtimes", help="bundle the newest patch release of Python, Node.js, or Go")
+    parser.declare_conflict("--update-runtimes", "--dry-run")
+
+
 def _add_dashboard_flags(parser: CommandParser) -> None:
     """Add the flags that only the dashboard uses. See ``print_plan`` and ``DeployOptions.follows``."""
     add_boolean_flag(parser, "--for-dashboard", help=argparse.SUPPRESS)
@@ -170,6 +175,7 @@ def _add_deploy_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser)
     _add_keep_order_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, as stack plan does, without deploying")
+    _add_update_runtimes_flag(parser)
     parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag="--dry-run")
     parser.set_defaults(exit_code=False, format=None, json=False)  # Only `stack plan` has these flags.
 
@@ -184,6 +190,7 @@ def add_source_deploy_flags(parser: CommandParser) -> None:
     _add_drop_settings_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
     add_hidden_flag_alias(parser, "--plan", "--dry-run")
+    _add_update_runtimes_flag(parser)
     _add_shared_plan_flags(parser)
     parser.set_defaults(for_dashboard=False)
 
@@ -221,6 +228,7 @@ def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> Non
 def _add_plan_arguments(parser: CommandParser) -> None:
     _add_stack_option_arguments(parser)
     _add_shared_plan_flags(parser)
+    parser.set_defaults(update_runtimes=False)
 
 
 def _add_shared_plan_flags(parser: CommandParser) -> None:
@@ -299,6 +307,7 @@ def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
         drops_settings=flags.drop_settings,
         with_registry_auth=flags.with_registry_auth,
         resolve_image=parse_image_resolve_mode(flags, "always"),
+        updates_runtimes=flags.update_runtimes,
         follows=flags.follows,
     )
 

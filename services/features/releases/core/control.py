@@ -136,6 +136,7 @@ def start_release(
         last, own = earlier[-1].release, {} if plan.is_rollback else {"" if user is None else user.name: 0}
         release = _with_rejections(release, last.rejections, last.rejection_counts | own, now)
     user_key = b"" if user is None else user.public_key
+    release = replace(release, runtimes=_select_runtimes(plan, earlier))
     record = _build_record(state, plan, replace(release, changes=_summarize(state, plan)), user_key)
     if _measure(record) > _RECORD_BYTES_MAX:
         raise InvalidArgument.at("plan", f"is larger than {PACKED_PLAN_BYTES_MAX} bytes after compression")
@@ -158,6 +159,16 @@ def start_release(
 
 def _summarize(state: StoreState, plan: ReleasePlan) -> tuple[ReleaseChange, ...]:
     return summarize_plan(plan, {x.name: x.spec for x in rollback_targets.list_stack_services(state, plan.stack)})
+
+
+def _select_runtimes(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> dict[str, str]:
+    """Return each service's runtimes. A release that builds nothing takes them from one that has the same image."""
+    known = {x.release.images.get(name): text for x in earlier for name, text in x.release.runtimes.items()}
+    return {
+        name: text[:TEXT_LENGTH_MAX]
+        for name, spec in plan.specs.items()
+        if (text := plan.runtimes.get(name) or known.get(spec.task.container.image))
+    }
 
 
 def _get_next_number(earlier: Sequence[ReleaseRecord]) -> int:
@@ -217,6 +228,7 @@ def _build_baseline(
     seen, outcome = found
     baseline_id = ResourceId(derive_object_id("baseline", new.release.id, ""))
     release = replace(new.release, id=baseline_id, by="swarmbus", account="", changes=None)
+    release = replace(release, runtimes=_select_runtimes(seen, earlier))
     status = ReleaseStatus(state=outcome, applied=len(seen.steps))
     record = with_status(_build_record(state, seen, release, new.user_key), status, now)
     configs = {each.config_id for spec in seen.specs.values() for each in spec.task.container.configs}

@@ -66,6 +66,7 @@ def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -
         ("plan.pruned", len(msgspec.msgpack.encode(plan.pruned)), PRUNED_BYTES_MAX, "bytes"),
         ("plan.public_hosts", len(plan.public_hosts), PUBLIC_HOSTS_MAX, "hosts"),
         ("plan.rotated", len(plan.rotated), STEPS_MAX, "objects"),
+        ("plan.runtimes", len(plan.runtimes), STEPS_MAX, "services"),
         ("plan.built", len(plan.built), STEPS_MAX, "services"),
         ("plan.steps", sum(len(x.needs) + len(x.after_backing) for x in plan.all_steps), COMBINATIONS_MAX, "waits"),
     ):

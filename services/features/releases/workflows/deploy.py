@@ -99,6 +99,7 @@ async def deploy_stack(
     check_path: str | None = AS_BEFORE,
     failure_action: Literal["rollback", "pause"] = "pause",
     drop_settings: bool = False,
+    update_runtimes: bool = False,
     progress: ProgressCallback | None = None,
 ) -> DeployResult:
     """Deploy Compose files as ``swarmctl stack deploy`` does, and wait until every service has converged.
@@ -107,11 +108,14 @@ async def deploy_stack(
     Variables come from ``environment`` (default: ``os.environ``) and ``env_files``. ``timeout_s`` applies to each
     service. ``stable_s`` is how long tasks must run without crashing (default: 15 seconds). ``check_path`` is requested
     from each HTTP port, unless it is None. It defaults to the path of the last deployment, and "default" resets it.
-    ``failure_action`` selects whether the leader rolls back a failed release.
+    ``failure_action`` selects whether the leader rolls back a failed release. ``update_runtimes`` bundles the newest
+    patch release of Python, Node.js, or Go.
 
     Raises DeployFailed if a service fails or rolls back, DeadlineExceeded after ``timeout_s``, InvalidArgument for an
     invalid file or option, and Conflict if another client changes a service during the deployment.
     """
+    if update_runtimes and dry_run:
+        raise InvalidArgument.at("update_runtimes", "cannot be combined with dry_run")
     options = DeployOptions(
         name=name or "",
         timeout_s=timeout_s,
@@ -121,6 +125,7 @@ async def deploy_stack(
         env_files=to_absolute_paths(env_files),
         profiles=(profiles,) if isinstance(profiles, str) else tuple(profiles),
         prune=prune,
+        updates_runtimes=update_runtimes,
         resolve_image=resolve_image,
         with_registry_auth=with_registry_auth,
         wait=wait and not dry_run,

@@ -91,10 +91,10 @@ def find_local_node(directory: Path) -> NodeInstallation | None:
     return NodeInstallation(prefix, Path(path), parse_version(version), architecture, lts_name)
 
 
-def choose_release(request: BuildRequest, is_acceptable: ReleaseFilter) -> Version | None:
+def choose_release(request: BuildRequest, is_acceptable: ReleaseFilter, *, is_update: bool = False) -> Version | None:
     """Return the newest acceptable release, preferring LTS releases, or None if there is none. Raises Unavailable.
 
-    If the list of releases can't be fetched, a release that was downloaded earlier is used.
+    If the list of releases can't be fetched, a release that was downloaded earlier is used, unless ``is_update``.
     """
     try:
         releases = msgspec.json.decode(b"".join(_download_chunks("index.json")), type=list[_Release])
@@ -102,7 +102,7 @@ def choose_release(request: BuildRequest, is_acceptable: ReleaseFilter) -> Versi
         raise Unavailable(f"the list of Node.js releases is invalid: {error}") from None
     except Unavailable:
         cached = (parse_version(each.name.removeprefix("node-")) for each in (request.cache / "node").glob("node-v*"))
-        if found := [each for each in cached if is_acceptable(each, "")]:
+        if not is_update and (found := [each for each in cached if is_acceptable(each, "")]):
             return max(found)
         raise
     candidates = [

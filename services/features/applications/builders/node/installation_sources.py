@@ -22,11 +22,13 @@ from swarmbus.features.applications.builders.node.version_ranges import (
     parse_version,
     satisfies_range,
 )
+from swarmbus.features.applications.builders.runtime_updates import RuntimeUpdate
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.operations.packages import downloads
 from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY, remove_unused_libraries
 from swarmbus.operations.packages.conda_runtimes import CondaRecipe, CondaRuntime, CondaSelection, get_host_platform
+from swarmbus.operations.packages.runtime_request import build_update_error
 
 MIRROR_HINT: Final = f"to use a mirror, set {MIRROR_VARIABLE}, or {downloads.MIRROR_VARIABLE} for {downloads.CHANNEL}"
 _MAJORS: Final = range(60)
@@ -83,6 +85,43 @@ def ensure_host_node(request: BuildRequest, wanted: str, local: NodeInstallation
     return _check_runs(_describe_runtime(runtime, selection.platform))._replace(wanted=wanted)
 
 
+def update_host_node(request: BuildRequest, node: NodeInstallation) -> NodeInstallation:
+    """Return the release of the same major version that this or an earlier update selected. Raises FailedPrecondition."""
+    major, name = node.version[0], f"Node.js {format_version(node.version)}"
+    record = RuntimeUpdate(request, name, node.wanted)
+    selection = CondaSelection(_RECIPE, convert_range(node.wanted, range(major, major + 1)), get_host_platform())
+
+    def is_acceptable(version: Version, lts_name: str) -> bool:
+        return version[0] == major and is_acceptable_release(node.wanted, version, lts_name)
+
+    def install(version: str) -> NodeInstallation:
+        if version == downloads.CHANNEL:  # The selection's lock has the version.
+            found = _describe_runtime(selection.install(request), selection.platform)
+            is_newer = found.version > node.version or (node.is_from_conda and found.version == node.version)
+            return _check_runs(found) if is_newer else node
+        is_newer = bool(version) and parse_version(version) > node.version
+        return _check_runs(download_node(request, parse_version(version))) if is_newer else node
+
+    try:
+        if not request.updates_runtimes:
+            return install(record.read_version())._replace(wanted=node.wanted)
+        if node.wanted.lstrip("=v") == format_version(node.version):
+            request.report(f"warning: the application pins {name}; to update it, specify {major}")
+        try:
+            newest = format_version(choose_release(request, is_acceptable, is_update=True) or node.version)
+            updated = install(newest)
+        except Unavailable as error:
+            request.report(
+                f"checking {downloads.CHANNEL} for a newer Node.js, because the usual download failed: {error}"
+            )
+            selection.update(request, str(major))
+            updated = install(newest := downloads.CHANNEL)
+    except Unavailable as error:
+        raise build_update_error(name, error) if request.updates_runtimes else error from None
+    record.store_version(newest)
+    return updated._replace(wanted=node.wanted)
+
+
 def ensure_portable_node(request: BuildRequest, node: NodeInstallation, architecture: str) -> NodeInstallation:
     """Return the build's Node.js for nodes, or else an acceptable one with the same ABI. Raises Unavailable."""
     if node.portable_architecture == architecture:
@@ -90,6 +129,7 @@ def ensure_portable_node(request: BuildRequest, node: NodeInstallation, architec
     major = node.version[0]
     versions = [f"=={format_version(node.version)}", *convert_range(node.wanted, range(major, major + 1))]
     selection = CondaSelection(_RECIPE, versions, architecture)
+    selection.update(request, str(major))
     if (runtime := selection.find(request)) is None:
         try:
             return download_node(request, node.version, architecture)

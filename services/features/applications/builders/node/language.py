@@ -30,6 +30,7 @@ from swarmbus.features.applications.builders.node.installation_sources import (
     ensure_host_node,
     ensure_portable_node,
     is_acceptable_release,
+    update_host_node,
 )
 from swarmbus.features.applications.builders.node.native_modules import (
     format_version_remedy,
@@ -224,7 +225,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     if manager.lock and request.is_set(DISABLE_FROZEN_LOCKFILE):
         manager = without_frozen_lock(manager)
         warnings.append(f"{DISABLE_FROZEN_LOCKFILE} is set, so the packages may differ from {manager.lock}")
-    node = _choose_node(request, package, warnings)
+    node = update_host_node(request, _choose_node(request, package, warnings))
     executables = link_executables(request, node)
     host_env = _select_registry_variables(request, node)
     install_tools = partial(_install_tools, request, project, manager, node, executables, host_env)
@@ -252,6 +253,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     ]  # A new token installs the same packages.
     toolchain = Toolchain(
         summary=f"{'' if runtimes else 'built by '}Node.js {format_version(node.version)}{source}",
+        version=f"Node.js {format_version(node.version)}" if runtimes else "",
         warnings=tuple(warnings),
         runtimes={name: [path, *install_tools(name)] for name, path in runtimes.items()},
         task_env={**_ENV, **manager.env, **task_env} if runs_node else {},

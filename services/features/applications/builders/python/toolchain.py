@@ -149,8 +149,10 @@ def _build_with_extras(
     count = format_count(len(list(packages.glob("*.dist-info"))), "package")
     platforms = f" for {' and '.join(trees)}" if len(trees) > 1 else ""
     origin = " from conda-forge" if choice.interpreter.is_from_conda else ""
+    version = f"Python {choice.interpreter.target.full_version}"
     return Toolchain(
-        summary=f"{f'{count} from {source}, ' if source else ''}Python {target.minor_version}{origin}{platforms} ({choice.reason})",
+        version="" if is_site else version,
+        summary=f"{f'{count} from {source}, ' if source else ''}{version}{origin}{platforms} ({choice.reason})",
         warnings=tuple(dict.fromkeys(warnings)),
         runtimes={} if is_site else {architecture: (tree,) for architecture, tree in trees.items()},
         task_env=env,

@@ -31,6 +31,7 @@ from swarmbus.operations.packages.interpreter_sources import (
     OLDEST_MINOR,
     ensure_app_interpreter,
     find_app_interpreter,
+    update_app_interpreter,
 )
 from swarmbus.operations.packages.interpreters import Interpreter
 from swarmbus.operations.packages.python_target import Target
@@ -82,6 +83,12 @@ class _Candidate(NamedTuple):
 
 def choose_interpreter(workspace: Workspace, resolver: Resolver, architectures: Sequence[str]) -> VersionChoice:
     """Return the interpreter for an application. Raises InvalidArgument or FailedPrecondition."""
+    if workspace.request.updates_runtimes:
+        update_app_interpreter(workspace.request, _choose_version(workspace, resolver, architectures).interpreter)
+    return _choose_version(workspace, resolver, architectures)
+
+
+def _choose_version(workspace: Workspace, resolver: Resolver, architectures: Sequence[str]) -> VersionChoice:
     allowed = _read_version_range(workspace.project, resolver.file)
     text = workspace.request.env.get(VERSION_VARIABLE, "").strip()
     if not text:

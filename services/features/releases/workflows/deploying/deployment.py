@@ -188,6 +188,7 @@ class Deployment:
             rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
+            runtimes=self._report_runtimes(file, programs, is_app=app is not None),
             is_app=app is not None,
             hint_scope=app.hint_scope if app else HintScope(),
             backups=encode_backups(file),
@@ -227,6 +228,17 @@ class Deployment:
         )
         for line in (*await asyncio.to_thread(app.describe, programs), *changes):
             self.context.output.print_to_stderr(line)
+
+    def _report_runtimes(self, file: StackFile, programs: Programs, *, is_app: bool) -> dict[str, str]:
+        """Return the bundled runtimes by service name. Print them, unless an application's summary has them."""
+        note = self.context.output.print_to_stderr
+        runtimes = {name: text for name, x in file.builds.items() if x in programs and (text := programs[x].runtimes)}
+        if not is_app:
+            for name, text in runtimes.items():
+                note(f"{name} includes {text}")
+        if self.options.updates_runtimes and not runtimes:
+            note("warning: no service bundles Python, Node.js, or Go; for databases, run `swarmctl db update-engines`")
+        return runtimes
 
     async def _check_preconditions(self, file: StackFile) -> None:
         await self.check_is_current(file.name)

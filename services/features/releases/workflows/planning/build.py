@@ -59,6 +59,8 @@ class PackagedApp(NamedTuple):
     """Whether any service already runs this version."""
     stack: str = ""
     """The stack whose part of the image store receives the application, or empty for the cluster's own store."""
+    runtimes: str = ""
+    """The runtimes in the image, such as ``Node.js 22.3.0, Python 3.12.4``."""
 
 
 Programs = Mapping[ImageBuildOptions, PackagedApp]

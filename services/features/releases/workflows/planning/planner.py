@@ -297,6 +297,8 @@ async def prepare_deployment(
     }
     nodes = await context.client.nodes.list()
     check_nodes_can_confine(file, nodes)
+    if options.updates_runtimes:
+        file = replace(file, builds={name: replace(x, updates_runtimes=True) for name, x in file.builds.items()})
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
     snapshot = await read_snapshot(context, file)
     file = replace(file, services=with_chosen_port(file.services, snapshot.variables.environment))

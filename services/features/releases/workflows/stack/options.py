@@ -46,6 +46,7 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     """The time after which the stack expires, as a duration such as ``3d``."""
     with_registry_auth: bool = False
     resolve_image: str = "always"
+    updates_runtimes: bool = False
     wait: bool = True
     keeps_order: bool = False
     """Whether services wait for their jobs even without ``wait``, as in a deployment from the dashboard."""
