@@ -6,10 +6,13 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.client.connection import ControlConnection
+from swarmbus.client.connection import ControlConnection, RetryBudget
 from swarmbus.client.crud import Kind
+from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsage, NodeUsageRequest
+from swarmbus.kit.messages.method import Call
+from swarmbus.kit.messages.node_storage import MEASURE_NODE, PRUNE_NODE, NodeStorage, NodeStorageRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
@@ -42,6 +45,23 @@ class Nodes:
         Nodes of earlier releases are omitted. The result is empty for a user who is limited to certain stacks.
         """
         return (await self._connection.call(NODE_USAGE, NodeUsageRequest())).nodes
+
+    async def measure_disks(self, ref: str) -> NodeStorage:
+        """Return a node's disk usage by type. Raises FailedPrecondition if the node is down or outdated."""
+        return await self._query_storage(MEASURE_NODE, ref)
+
+    async def prune(self, ref: str) -> NodeStorage:
+        """Delete a node's unneeded images and cached files, and measure its disks. Check the result's ``failures``."""
+        return await self._query_storage(PRUNE_NODE, ref)
+
+    async def _query_storage(self, method: Call[NodeStorageRequest, NodeStorage], ref: str) -> NodeStorage:
+        # This read has the usual timeout, so that a cluster without a leader is reported promptly.
+        request = NodeStorageRequest(ref=(await self.get(ref)).id)
+        budget = RetryBudget(self._connection, method.timeout_s)
+        try:
+            return await self._connection.call(method, request, retry_budget=budget)
+        except Unimplemented:
+            raise Unimplemented("cannot measure disks: a manager runs an earlier version; upgrade it first") from None
 
     async def update(self, ref: str, change: Callable[[NodeSpec], NodeSpec], *, force: bool = False) -> Node:
         """Update a node's spec: availability, labels, or desired role.

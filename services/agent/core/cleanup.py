@@ -1,9 +1,18 @@
-"""Decides which cached files a node deletes."""
+"""Decides which cached files a node deletes, and sums up what uses its disks."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.kit.messages.host_usage import DiskCategory, DiskUsage
+
+KINDS: Final = ("images", "applications", "runtimes", "engine_images", "volumes", "task_files", "logs", "cluster_state")
+CHANGE_FRACTION: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,4 +70,27 @@ def plan_cache_removals(
     return CacheRemovals(
         frozenset(candidates - needed - used),
         frozenset(key for key in records.keys() - retained if only_used.isdisjoint(records[key])),
+    )
+
+
+def sum_categories(disk: DiskUsage, usages: Iterable[StorageUsage]) -> DiskUsage:
+    """Return a disk with its categories. The last one, ``other``, has the rest of the used space."""
+    used, freeable = Counter(dict.fromkeys(KINDS, 0)), Counter[str]()
+    for each in usages:
+        used[each.kind] += each.used_bytes
+        freeable[each.kind] += each.freeable_bytes
+    used["other"] += max(0, disk.size_bytes - disk.free_bytes - disk.reserved_bytes - used.total())
+    categories = (
+        DiskCategory(kind=kind, used_bytes=size, freeable_bytes=freeable[kind]) for kind, size in used.items()
+    )
+    return replace(disk, categories=tuple(categories))
+
+
+def has_usage_changed(disk: DiskUsage, before: Iterable[DiskUsage]) -> bool:
+    """Return whether a disk's free space or inodes differ from an earlier reading by more than ``CHANGE_FRACTION``."""
+    return not any(
+        each.path == disk.path
+        and abs(each.free_bytes - disk.free_bytes) <= CHANGE_FRACTION * disk.size_bytes
+        and abs(each.free_inodes - disk.free_inodes) <= CHANGE_FRACTION * disk.inodes
+        for each in before
     )

@@ -37,6 +37,7 @@ from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
 from swarmbus.agent.shell.session import DispatcherSession
 from swarmbus.agent.shell.status_commands import StatusCommandRunner
+from swarmbus.agent.shell.storage_report import StorageReporter
 from swarmbus.agent.shell.task_sockets import TaskSockets
 from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.agent.shell.usage import TaskUsageMonitor
@@ -139,11 +140,13 @@ class AgentApp(DeferredReadinessMixin):
             overlay=self._overlay,
             copies=self._create_copy_context(),
         )
-        self._disks = DiskUsageMonitor(self._list_storage_directories)
+        self._disks = DiskUsageMonitor(self._list_storage_directories, self._on_disks_checked)
         self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries)
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
         self._retained_images = ListedImageRetainer(runtime.clock)
         self._collector = self._create_collector()
+        engines = self._drivers.get_volume_capable_drivers
+        self._storage = StorageReporter(settings.state_dir, runtime.clock, self._disks, self._collector, engines)
         self._session = self._create_session(outbox, advertised)
 
     def _create_collector(self) -> DiskCollector:
@@ -160,6 +163,10 @@ class AgentApp(DeferredReadinessMixin):
 
     def _list_storage_directories(self) -> tuple[str, ...]:
         return (str(self._settings.state_dir.absolute()), *self._drivers.get_storage_directories())
+
+    def _on_disks_checked(self) -> None:
+        self._storage.on_disks_checked()
+        self._session.check_description()
 
     def _on_task_change(self, entry: ManagedTask) -> None:
         self._status_commands.on_task_change(entry)
@@ -191,7 +198,7 @@ class AgentApp(DeferredReadinessMixin):
             credentials=self._credentials,
             describe=self.describe_node,
             on_node=self._foreign_writers.update_node,
-            disks=lambda: self._disks.latest,
+            storage=self._storage,
             usage=self._usage,
             metrics=self._metrics,
             status_commands=self._status_commands,
@@ -250,7 +257,8 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("host volumes", self._watch_host_volumes()),
             self._owner.spawn("overlay", self._overlay.run()),
             self._owner.spawn("describe", self._poll_host_changes()),
-            self._owner.spawn("disks", self._disks.run(self._session.check_description)),
+            self._owner.spawn("disks", self._disks.run()),
+            self._owner.spawn("storage", self._storage.run()),
             self._owner.spawn("collector", self._collector.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),

@@ -53,6 +53,7 @@ class DiskCollector:
             await self.collect(is_urgent=False)
             if await self._is_low():
                 await self.free_space()
+                await self._is_low()  # This updates the figures that the leader gets.
             await asyncio.sleep(PAUSE_S)
             await self._due.wait()
 

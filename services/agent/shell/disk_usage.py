@@ -12,9 +12,12 @@ INTERVAL_S = 30.0
 
 
 class DiskUsageMonitor:
-    def __init__(self, directories: Callable[[], Iterable[str]]) -> None:
+    def __init__(
+        self, directories: Callable[[], Iterable[str]], on_measured: Callable[[], None] = lambda: None
+    ) -> None:
         """``directories`` returns the directories to monitor. Each disk is reported under the first of its directories."""
         self._directories = directories
+        self._on_measured = on_measured
         self.latest: tuple[DiskUsage, ...] = ()
         self.full_paths: set[str] = set()
 
@@ -26,12 +29,12 @@ class DiskUsageMonitor:
         """Measure the disks now, and return whether one is low on space or inodes."""
         # Measure in a thread, because a call to a network file system can block for minutes.
         self.record(await asyncio.to_thread(measure_disk_usage, tuple(self._directories())))
+        self._on_measured()
         return any(each.is_low for each in self.latest)
 
-    async def run(self, on_measured: Callable[[], None]) -> None:
+    async def run(self) -> None:
         while True:
             await self.check_low()
-            on_measured()
             await asyncio.sleep(INTERVAL_S)
 
 
@@ -48,6 +51,14 @@ def measure_disk_usage(directories: Iterable[str]) -> tuple[DiskUsage, ...]:
             # File systems without a limit report 0 or -1 for one of the counts.
             has_limit = 0 <= usage.f_favail <= usage.f_files < 1 << 63
             inodes, free_inodes = (usage.f_files, usage.f_favail) if has_limit else (0, 0)
-            disk = DiskUsage(path=directory, size_bytes=size, free_bytes=free, inodes=inodes, free_inodes=free_inodes)
+            reserved = max(0, usage.f_bfree * usage.f_frsize - free)
+            disk = DiskUsage(
+                path=directory,
+                size_bytes=size,
+                free_bytes=free,
+                inodes=inodes,
+                free_inodes=free_inodes,
+                reserved_bytes=reserved,
+            )
             found.setdefault(device, disk)
     return tuple(found.values())

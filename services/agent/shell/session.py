@@ -46,6 +46,7 @@ from swarmbus.agent.shell.logs import TaskLogPublisher
 from swarmbus.agent.shell.metric_commands import MetricCommandRunner
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.status_commands import StatusCommandRunner
+from swarmbus.agent.shell.storage_report import StorageReporter
 from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.agent.shell.volumes import ClusterVolumeMounter
@@ -104,7 +105,7 @@ class DispatcherSession:
         credentials: Credentials,
         describe: Callable[[], NodeDescription],
         on_node: Callable[[Node], None],
-        disks: Callable[[], tuple[messages.DiskUsage, ...]],
+        storage: StorageReporter,
         usage: TaskUsageMonitor,
         metrics: MetricCommandRunner,
         status_commands: StatusCommandRunner,
@@ -122,7 +123,7 @@ class DispatcherSession:
         self._credentials = credentials
         self._describe = describe
         self._on_node = on_node
-        self._disks = disks
+        self._storage = storage
         self._host_usage = HostUsageMeter()
         self._usage = usage
         self._metrics = metrics
@@ -352,6 +353,7 @@ class _SessionAttempt:
             addr=session._addr,
             answers_about_images=True,
             uses_stored_logins=True,
+            measures_storage=True,
             run=session.run_id,
         )
         tasks, runtime = session._tasks, session._runtime
@@ -380,6 +382,8 @@ class _SessionAttempt:
                         session=registered,
                         manager=connection.peer.node_id,
                     )
+                for question in message.storage_questions:
+                    self._owner.spawn("storage", session._storage.respond(connection, question))
                 await self._apply_session_message(message, logs, execs, images)
         self._enqueue_event(SessionLost("the dispatcher closed the session"))
 
@@ -440,7 +444,7 @@ class _SessionAttempt:
         session = self._session
         request = messages.Heartbeat(
             session_id=session_id,
-            disks=session._disks(),
+            disks=session._storage.list_disks(),
             at=session._runtime.clock.wall(),
             host=session._host_usage.measure(),
             usage=session._usage.take_rows(),

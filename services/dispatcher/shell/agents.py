@@ -31,6 +31,7 @@ from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.node_storage import StorageQuestion
 from swarmbus.kit.messages.session import (
     Assignments,
     AssignmentsRequest,
@@ -60,7 +61,7 @@ from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
 
-NodeRequest = LogRequest | ExecRequest | ImageQuestion | HeldVolume | VolumePin
+NodeRequest = LogRequest | ExecRequest | ImageQuestion | StorageQuestion | HeldVolume | VolumePin
 """A one-time request to a node. A ``HeldVolume`` is a request to remove that volume."""
 SESSION_WAIT_S = 10.0
 """The maximum wait for a node to open a new session. It must exceed an agent's longest reconnection backoff."""
@@ -75,6 +76,7 @@ class _SessionStream:
         self.session = session
         self.supports_image_queries = request.answers_about_images
         self.uses_stored_logins = request.uses_stored_logins
+        self.measures_storage = request.measures_storage
         self.description_number = request.description_number
         self.wake_up = wake_up
         self.pending_requests: list[NodeRequest] = []
@@ -98,6 +100,7 @@ class _SessionStream:
             log_requests=tuple(each for each in pending_requests if isinstance(each, LogRequest)),
             exec_requests=tuple(each for each in pending_requests if isinstance(each, ExecRequest)),
             image_questions=tuple(each for each in pending_requests if isinstance(each, ImageQuestion)),
+            storage_questions=tuple(each for each in pending_requests if isinstance(each, StorageQuestion)),
             doomed_volumes=tuple(each for each in pending_requests if isinstance(each, HeldVolume)),
             volume_pins=tuple(each for each in pending_requests if isinstance(each, VolumePin)),
         )
@@ -325,6 +328,9 @@ class AgentStreams:
     def get_stored_login_nodes(self) -> set[NodeId]:
         """Return the connected nodes whose version uses stored registry logins."""
         return {node for node, stream in self._sessions.items() if stream.uses_stored_logins}
+
+    def can_measure_storage(self, node: NodeId) -> bool:
+        return node in self._sessions and self._sessions[node].measures_storage
 
     def get_connected_nodes(self) -> set[NodeId]:
         return set(self._sessions)

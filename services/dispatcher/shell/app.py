@@ -54,7 +54,17 @@ from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
-from swarmbus.kit.messages import images, leases, logs, metrics_history, overlay, routes, session, task_reports
+from swarmbus.kit.messages import (
+    images,
+    leases,
+    logs,
+    metrics_history,
+    node_storage,
+    overlay,
+    routes,
+    session,
+    task_reports,
+)
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.registry_logins import CHECK_LOGIN
 from swarmbus.kit.messages.store import RaftStatus
@@ -156,6 +166,9 @@ class DispatcherApp:
         table.on_call(exec_messages.INPUT, by(lambda term: term.exec_streams.receive_user_input))
         table.on_feed(exec_messages.SERVE, by(lambda term: term.exec_streams.serve))
         table.on_call(exec_messages.PUBLISH, by(lambda term: term.exec_streams.receive_agent_output))
+        table.on_call(node_storage.MEASURE_NODE, by(lambda term: term.storage.measure))
+        table.on_call(node_storage.PRUNE_NODE, by(lambda term: term.storage.prune))
+        table.on_call(node_storage.REPORT_STORAGE, by(lambda term: term.storage.receive_reply))
         table.on_call(images.RESOLVE, by(lambda term: term.images.resolve))
         table.on_call(CHECK_LOGIN, by(lambda term: term.images.check_login))
         table.on_call(images.REPORT_RESULT, by(lambda term: term.images.receive_reply))

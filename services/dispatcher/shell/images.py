@@ -5,7 +5,6 @@ It runs only on the leader.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
 
 from swarmbus.dispatcher.core.brokers.image_resolution import (
@@ -18,12 +17,12 @@ from swarmbus.dispatcher.core.permissions.images import find_foreign_images
 from swarmbus.dispatcher.core.permissions.logins import check_login_change, list_lookup_logins
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.agents import AgentStreams
+from swarmbus.dispatcher.shell.node_questions import QUESTIONS_MAX, NodeQuestionBroker
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError, reject
+from swarmbus.kit.errors import FailedPrecondition, reject
 from swarmbus.kit.messages.images import ImageQuestion, ImageResult, RegistryImage, ResolveImage
-from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.registry_logins import CheckLoginRequest, LoginCheck
-from swarmbus.kit.model.ids import NodeId, QuestionId
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.security.stored_logins import decode_auth, encode_auth, find_login_problems, parse_registry
 from swarmbus.kit.runtime.ids import IdSource
@@ -31,17 +30,13 @@ from swarmbus.kit.state.state import StoreState
 
 RESPONSE_TIMEOUT_S = 8.5
 """The timeout for a node's response. The engine's timeout is slightly shorter, so that the node reports the cause."""
-LOOKUPS_MAX = 768
-"""The maximum number of concurrent lookups. Further lookups are rejected."""
 
 
-class ImageLookupBroker:
+class ImageLookupBroker(NodeQuestionBroker[ImageResult]):
     def __init__(self, state: StoreState, ids: IdSource, agents: AgentStreams) -> None:
+        super().__init__("image lookup", ids, agents)
         self._state = state
-        self._ids = ids
-        self._agents = agents
-        self._pool = SharedPool("image lookups", LOOKUPS_MAX * 2 // 3)
-        self._pending: dict[QuestionId, tuple[NodeId, asyncio.Future[ImageResult]]] = {}
+        self._pool = SharedPool("image lookups", QUESTIONS_MAX * 2 // 3)
 
     async def resolve(self, context: Context, request: ResolveImage) -> RegistryImage:
         """Resolve an image name in its registry. Raises FailedPrecondition with the reason if the lookup fails."""
@@ -75,43 +70,5 @@ class ImageLookupBroker:
         outdated = self._agents.get_connected_nodes() - self._agents.get_stored_login_nodes()
         return parse_login_check(self._state, registry, reply, outdated)
 
-    def _new_id(self) -> QuestionId:
-        return QuestionId(self._ids.new("question"))
-
     async def _query_node(self, question: ImageQuestion, capable_nodes: Collection[NodeId]) -> ImageResult:
-        if len(self._pending) >= LOOKUPS_MAX:
-            raise ResourceExhausted(f"too many concurrent image lookups: the limit is {LOOKUPS_MAX}")
-        node = choose_resolver_node(self._state, capable_nodes)
-        reply_future: asyncio.Future[ImageResult] = asyncio.get_running_loop().create_future()
-        self._pending[question.question_id] = node, reply_future
-        try:
-            self._agents.send_request(node, question)
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                return await reply_future
-        except TimeoutError:
-            raise FailedPrecondition(
-                f"node {node} did not respond to the image lookup within {RESPONSE_TIMEOUT_S:g} s"
-            ) from None
-        finally:
-            del self._pending[question.question_id]
-
-    async def receive_reply(self, context: Context, reply: ImageResult) -> Empty:
-        """Process a node's lookup result. Raises NotFound if the lookup wasn't sent to that node or has timed out."""
-        node, reply_future = self._pending.get(reply.question_id, (None, None))
-        if reply_future is None or node != context.caller.node_id:
-            raise NotFound(f"received a reply to image lookup {reply.question_id!r}, which is not pending")
-        if not reply_future.done():
-            reply_future.set_result(reply)
-        return Empty()
-
-    def on_node_disconnected(self, node: NodeId) -> None:
-        self._fail_pending(FailedPrecondition(f"node {node} lost its session"), node)
-
-    def close(self, error: SwarmError) -> None:
-        """Fail all pending lookups."""
-        self._fail_pending(error, None)
-
-    def _fail_pending(self, error: SwarmError, node: NodeId | None) -> None:
-        for queried_node, reply_future in self._pending.values():
-            if node in {None, queried_node} and not reply_future.done():
-                reply_future.set_exception(type(error)(error.message, error.details))
+        return await self._send(choose_resolver_node(self._state, capable_nodes), question, RESPONSE_TIMEOUT_S)

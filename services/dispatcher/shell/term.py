@@ -43,6 +43,7 @@ from swarmbus.dispatcher.shell.images import ImageLookupBroker
 from swarmbus.dispatcher.shell.leases import LeaseServer
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.log_streams import LogStreams
+from swarmbus.dispatcher.shell.node_storage import NodeStorageBroker
 from swarmbus.dispatcher.shell.raft_members import RaftMemberRemover
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
@@ -143,6 +144,7 @@ class LeaderTerm:
         self.intake.record_gateway_load = self.routing.record_gateway_load
         self.logs = LogStreams(state, runtime.ids, self.agents)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
+        self.storage = NodeStorageBroker(state, runtime.ids, self.agents)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
         assert leadership.status is not None, "a term starts only after Raft has reported its leader"
         self.leases = LeaseServer(state, runtime, store, reads, self._tasks, leadership.status.forced_count)
@@ -205,6 +207,7 @@ class LeaderTerm:
         self.logs.wake_ups.fail(why)
         self.history.wake_ups.fail(why)
         self.exec_streams.wake_ups.fail(why)
+        self.storage.close(why)
         self.images.close(why)
         for waiters in (*self._task_waiters.values(), *self._node_waiters.values()):
             for waiter in waiters:
@@ -364,6 +367,7 @@ class LeaderTerm:
 
     def on_node_disconnected(self, node: NodeId) -> None:
         self.exec_streams.on_node_disconnected(node)
+        self.storage.on_node_disconnected(node)
         self.images.on_node_disconnected(node)
 
     def on_deadline_changed(self) -> None:

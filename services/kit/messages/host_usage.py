@@ -22,6 +22,18 @@ class HostUsage(Value, frozen=True, kw_only=True):
     """The memory that isn't available to new processes. Caches that the kernel can reclaim don't count."""
 
 
+class DiskCategory(Value, frozen=True, kw_only=True):
+    """The space that one kind of data takes on a disk."""
+
+    kind: str
+    used_bytes: int
+    freeable_bytes: int
+
+    @property
+    def label(self) -> str:
+        return self.kind.replace("_", " ")
+
+
 class DiskUsage(Value, frozen=True, kw_only=True):
     """The capacity of one of a node's disks."""
 
@@ -32,6 +44,10 @@ class DiskUsage(Value, frozen=True, kw_only=True):
     inodes: int = 0
     """0 if the file system has no limit, or the node doesn't report it."""
     free_inodes: int = 0
+    reserved_bytes: int = 0
+    """Unused space that only root can use."""
+    categories: tuple[DiskCategory, ...] = ()
+    """The usage by type. A heartbeat has this only for a low disk."""
 
     @property
     def is_low(self) -> bool:

@@ -13,6 +13,7 @@ from swarmbus.kit.messages.host_usage import DiskUsage as DiskUsage
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
+from swarmbus.kit.messages.node_storage import StorageQuestion
 from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
 from swarmbus.kit.messages.task_reports import StatusResult, UnsavedDatabases
 from swarmbus.kit.model import objects
@@ -38,6 +39,8 @@ class SessionRequest(Value, frozen=True, kw_only=True):
     """Whether the agent supports ``AssignedTask.login_ids`` and ``ImageQuestion.checks_login``."""
     description_number: int = 0
     """The ``UpdateDescription.number`` of ``description``."""
+    measures_storage: bool = False
+    """Whether the agent supports ``SessionMessage.storage_questions``."""
 
 
 class UpdateDescription(Value, frozen=True, kw_only=True):
@@ -88,6 +91,7 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     doomed_volumes: tuple[HeldVolume, ...] = ()
     """Local volumes to delete with their data, unless a task uses them. The node reports when they are deleted."""
     volume_pins: tuple[VolumePin, ...] = ()
+    storage_questions: tuple[StorageQuestion, ...] = ()
 
 
 class Heartbeat(Value, frozen=True, kw_only=True):

@@ -44,6 +44,7 @@ from swarmbus.kit.messages import (
     logs,
     metrics_history,
     networks,
+    node_storage,
     quotas,
     rebalance,
     registry_logins,
@@ -237,6 +238,8 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     control.UPDATE_CLUSTER.name: lambda _: [control.UpdateClusterRequest(version=1, spec=ClusterSpec())],
     control.LIST_NODES.name: listed,
     control.GET_NODE.name: get("node"),
+    node_storage.MEASURE_NODE.name: about("node", lambda ref, _: node_storage.NodeStorageRequest(ref=ref)),
+    node_storage.PRUNE_NODE.name: about("node", lambda ref, _: node_storage.NodeStorageRequest(ref=ref)),
     control.UPDATE_NODE.name: about(
         "node", lambda ref, o: control.UpdateNodeRequest(node_id=ref, version=version(o, "node"), spec=NodeSpec())
     ),

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
-from swarmbus.agent.drivers.api import Controller, DriverContext, Line, SupportsLogs
+from swarmbus.agent.drivers.api import Controller, DriverContext, Line, Retention, SupportsLogs
 from swarmbus.agent.drivers.process.driver import ProcessDriver
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.kit.messages.logs import LogOptions
@@ -38,6 +38,8 @@ class ProcessDriverHarness:
         self.worker_dir = TaskdHarness(state_dir / "worker")
         self._owner = TaskOwner("agent")
         self.driver = ProcessDriver()
+        self.finished: set[str] = set()
+        self.images: dict[str, str] = {}
 
     async def load(self) -> None:
         """Load a new driver, as an agent does at startup."""
@@ -51,6 +53,9 @@ class ProcessDriverHarness:
                 addr="127.0.0.1",
                 state_dir=self.state_dir,
                 run_dir=self.state_dir / "run",
+                is_task_finished=self.finished.__contains__,
+                find_task_image=lambda task_id: self.images.get(task_id, ""),
+                free_space=lambda: self.driver.free_storage(Retention(is_known=True, is_urgent=True)),
                 clock=SystemClock(),
                 log=Log("test"),
                 tasks=self._owner,
@@ -65,6 +70,7 @@ class ProcessDriverHarness:
 
     async def controller(self, bundle: TaskBundle) -> Controller:
         """Return a task's controller."""
+        self.images[bundle.id] = bundle.container.image
         return await self.driver.controller(bundle)
 
     async def running(self, bundle: TaskBundle) -> Controller:

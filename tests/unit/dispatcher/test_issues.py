@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.health.listing import list_issues
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.bus.node_key import generate_key
+from swarmbus.kit.messages.host_usage import DiskCategory
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
@@ -236,6 +237,23 @@ def test_low_disk_space_is_reported(size_gib: float, free_gib: float, severity: 
     found = issues(MemorySwarm(1), disks={NodeId("n1"): (disk,)})
     expected = [("disk", "n1:/var/lib/swarm", severity)] if severity else []
     assert [(issue.kind, issue.id, issue.severity) for issue in found] == expected
+
+
+@pytest.mark.parametrize(("free", "severity"), [(50, "warn"), (0, "bad")])
+def test_low_inodes_are_reported(free: int, severity: str) -> None:
+    disk = DiskUsage(path="/srv", size_bytes=100, free_bytes=90, inodes=1000, free_inodes=free)
+    (issue,) = issues(MemorySwarm(1), disks={NodeId("n1"): (disk,)})
+    assert issue.severity == severity
+    assert f"low on inodes: {free} of 1000 are free at /srv" in issue.text
+
+
+@pytest.mark.parametrize(("freeable", "suggests_prune"), [(1, False), (20, True)])
+def test_disk_issue_suggests_prune_only_when_it_frees_enough(freeable: int, *, suggests_prune: bool) -> None:
+    category = DiskCategory(kind="engine_images", used_bytes=90, freeable_bytes=freeable)
+    disk = DiskUsage(path="/srv", size_bytes=100, free_bytes=5, categories=(category,))
+    (issue,) = issues(MemorySwarm(1), disks={NodeId("n1"): (disk,)})
+    assert "largest: engine images 90" in issue.text
+    assert ("node df --prune" in issue.remedy) is suggests_prune
 
 
 def create_backup_job(swarm: MemorySwarm, *, saved_days_ago: float) -> None:

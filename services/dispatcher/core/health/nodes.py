@@ -29,6 +29,7 @@ from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_los
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task, is_task_active
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
+from swarmbus.kit.messages.host_usage import DiskUsage
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
 from swarmbus.kit.model.ids import NodeId
@@ -40,9 +41,10 @@ from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_
 from swarmbus.kit.model.status.issues import get_issue_rank
 from swarmbus.kit.model.status.node_conditions import (
     NodeCondition,
+    are_inodes_low,
     find_blocking_condition,
     get_node_conditions,
-    is_disk_full,
+    is_disk_low,
     is_engine_down,
 )
 from swarmbus.kit.model.status.node_status_messages import (
@@ -54,10 +56,6 @@ from swarmbus.kit.model.status.node_status_messages import (
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
-
-GIB = 1 << 30
-LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
-"""A disk is low on space when its free space is below both thresholds."""
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
@@ -160,23 +158,46 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> Remedy:
 
 def _find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     was_full = NodeCondition.DISK_FULL in get_node_conditions(node)
-    text = f"node {node.name or node.id} is low on disk space"
-    remedy = suggest(
-        "free up disk space on the node: ",
-        swarmctl("volume ls"),
-        " shows volume sizes; if the node runs Docker, ",
-        host_command("docker system df"),
-        " shows the engine's usage",
-    )
-    disks = context.disks.get(node.id, ())
-    low = [each for each in disks if each.free_bytes < min(LOW_SPACE_FRACTION * each.size_bytes, LOW_SPACE_BYTES)]
+    about, name = f"node {node.name or node.id} is low on", format_node_reference(context.view, node.id)
+    low = [each for each in context.disks.get(node.id, ()) if each.is_low]
     for disk in low:
-        severity = BAD if is_disk_full(disk.size_bytes, disk.free_bytes, was_full=was_full) else WARN
-        free_space = f"{format_size(disk.free_bytes)} of {format_size(disk.size_bytes)} are free at {disk.path}"
-        issue = _build_node_issue("disk", node, severity, 0.0, f"{text}: {free_space}", remedy)
+        severity = BAD if disk.is_full(was_full=was_full) else WARN
+        text = f"{about} {_describe_low_disk(disk)}"
+        issue = _build_node_issue("disk", node, severity, 0.0, text, _suggest_disk_fix(name, disk))
         yield replace(issue, id=f"{node.id}:{disk.path}")
     if was_full and not low:  # A new leader has the condition before it has the measurements.
-        yield _build_node_issue("disk", node, BAD, 0.0, text, remedy)
+        yield _build_node_issue("disk", node, BAD, 0.0, f"{about} disk space", _suggest_disk_fix(name, None))
+
+
+def _describe_low_disk(disk: DiskUsage) -> str:
+    inodes = f"{disk.free_inodes} of {disk.inodes}"
+    if not is_disk_low(disk.size_bytes, disk.free_bytes):
+        return f"inodes: {inodes} are free at {disk.path}"
+    text = f"disk space: {format_size(disk.free_bytes)} of {format_size(disk.size_bytes)} are free at {disk.path}"
+    if are_inodes_low(disk.inodes, disk.free_inodes):
+        text += f", and {inodes} inodes"
+    largest = sorted((each for each in disk.categories if each.used_bytes), key=lambda each: -each.used_bytes)[:3]
+    sizes = ", ".join(f"{each.label} {format_size(each.used_bytes)}" for each in largest)
+    return f"{text} (largest: {sizes})" if sizes else text
+
+
+def _suggest_disk_fix(node: str, disk: DiskUsage | None) -> Remedy:
+    """A node frees its caches automatically when a disk is low, so the remedy is usually about other data."""
+    if disk is not None and not is_disk_low(disk.size_bytes, disk.free_bytes):
+        count = host_command("du --inodes -x -d 3", disk.path)
+        return suggest(
+            "delete unneeded files on that file system, or enlarge it: on the node, ",
+            count,
+            " counts the files in each directory",
+        )
+    start, show = "free up disk space on the node, or enlarge the disk: ", swarmctl("node df", node)
+    if disk is not None and disk.categories:
+        freeable = sum(each.freeable_bytes for each in disk.categories)
+        if not is_disk_low(disk.size_bytes, disk.free_bytes + freeable):
+            return suggest("run ", swarmctl("node df --prune", node), f" to free {format_size(freeable)}")
+        if max(disk.categories, key=lambda each: each.used_bytes).kind == "other":
+            return suggest(start, show, " shows the usage, whose largest part isn't swarmbus's data")
+    return suggest(start, show, " shows the usage, and ", swarmctl("volume ls"), " shows volume sizes")
 
 
 def _find_full_state_disk_issue(context: IssueContext, node: Node) -> Issue | None:

@@ -36,6 +36,7 @@ from swarmbus.kit.messages import (
     logs,
     metrics_history,
     networks,
+    node_storage,
     quotas,
     rebalance,
     registry_logins,
@@ -364,6 +365,8 @@ RULES: dict[str, StackAccessRule | None] = {
     control.GET_NODE.name: StackAccessRule(reads=()),
     control.UPDATE_NODE.name: None,
     control.REMOVE_NODE.name: None,
+    node_storage.MEASURE_NODE.name: None,
+    node_storage.PRUNE_NODE.name: None,
     control.VERSION.name: _OPEN,
     control.WHOAMI.name: _OPEN,
     # Rules for services and their tasks.
