@@ -12,6 +12,55 @@ def _bug(file: str, description: str, before: str, after: str, test: str) -> Pla
 
 
 DATA_SAFETY = (
+    Planted(
+        description="unpacked files are freed while the needed images are unknown",
+        file="services/agent/core/cleanup.py",
+        before="if not retention.is_known:",
+        after="if False:",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_frees_only_unneeded_versions",),
+    ),
+    Planted(
+        description="a running task's unpacked files are freed",
+        file="services/agent/core/cleanup.py",
+        before="candidates - needed - used",
+        after="candidates - needed",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_frees_only_unneeded_versions",),
+    ),
+    Planted(
+        description="a rollback version's last copy is freed",
+        file="services/agent/core/cleanup.py",
+        before="self.rollback - self.stored if",
+        after="frozenset() if",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_frees_only_unneeded_versions",),
+    ),
+    Planted(
+        description="a starting task's image is freed",
+        file="services/agent/drivers/process/image_cache.py",
+        before="held | retention.unpacked",
+        after="retention.unpacked",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_spares_files_of_starting_task",),
+    ),
+    Planted(
+        description="a directory is freed before its image has a record",
+        file="services/agent/drivers/process/image_cache.py",
+        before="self._claims[image].add(name)",
+        after="pass",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_spares_files_of_starting_task",),
+    ),
+    Planted(
+        description="a file that a finished task changed is freed",
+        file="services/agent/drivers/process/storage.py",
+        before="all(left == right for",
+        after="all(True for",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_retains_files_that_finished_task_wrote",),
+    ),
+    Planted(
+        description="a finished task's database is freed although it has a journal",
+        file="services/agent/drivers/process/storage.py",
+        before="not _has_journal(name, names) and ",
+        after="",
+        units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_retains_files_that_finished_task_wrote",),
+    ),
     _bug(
         "databases/programs/archive/restore.py",
         "a restore ignores --at",
