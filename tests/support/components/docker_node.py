@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Container
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -101,7 +102,12 @@ async def lines_of(controller: DockerController) -> list[str]:
 
 @asynccontextmanager
 async def node_on(
-    engine: DockerEngine, state_dir: Path, ports: PortRange | None = None, *, finished: Container[str] = ()
+    engine: DockerEngine,
+    state_dir: Path,
+    ports: PortRange | None = None,
+    *,
+    finished: Container[str] = (),
+    **context: Any,
 ) -> AsyncGenerator[Node]:
     async with TaskOwner("docker test") as owner:
         node_id = NodeId(SystemIds().new("node"))
@@ -122,6 +128,7 @@ async def node_on(
                 clock=SystemClock(),
                 log=Log("test"),
                 tasks=owner,
+                **context,
             )
         )
         async with aclosing(driver.fingerprint()) as fingerprints:

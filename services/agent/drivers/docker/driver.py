@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
+from swarmbus.agent.core.cleanup import Retention, StorageUsage
 from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.api import (
     API_VERSION,
@@ -44,6 +45,7 @@ from swarmbus.agent.drivers.docker.images import (
     is_login_rejected,
     is_registry_unreachable,
 )
+from swarmbus.agent.drivers.docker.owned_images import OwnedImages
 from swarmbus.agent.drivers.docker.spec import OPTIONS, TASK_LABEL, standalone_task_id
 from swarmbus.agent.drivers.docker.standalone import StandaloneContainerController
 from swarmbus.agent.drivers.docker.state import LOCAL, LocalVolume, parse_engine_timestamp
@@ -80,6 +82,7 @@ class DockerDriver:
     def __init__(self) -> None:
         self._engine: DockerEngineClient | None = None
         self._images: ImagePuller | None = None
+        self._owned_images: OwnedImages | None = None
         self._changed = ChangeNotifier()
 
     async def load(self, context: DriverContext) -> None:
@@ -186,6 +189,13 @@ class DockerDriver:
         except AlreadyExists as error:
             raise Failed(error.message) from error
 
+    async def measure_storage(self, retention: Retention) -> tuple[StorageUsage, ...]:
+        return () if self._owned_images is None else await self._owned_images.measure(retention)
+
+    async def free_storage(self, retention: Retention) -> None:
+        if self._owned_images is not None:
+            await self._owned_images.free(retention)
+
     async def resolve_image(self, image: str, *logins: str) -> RegistryImage:
         """Return the image that a name currently resolves to in its registry. Raises SwarmError with the reason."""
         engine = self._require_engine()
@@ -238,7 +248,8 @@ class DockerDriver:
 
         engine = DockerEngineClient(context.docker_socket, context.node_id, self._changed, context.clock)
         engine.is_task_finished = context.is_task_finished
-        self._images = ImagePuller(engine, context.clock, engine.find_node_logins)
+        self._owned_images = OwnedImages(engine, context)
+        self._images = ImagePuller(self._owned_images, context.clock, engine.find_node_logins)
         self._engine = engine
         await engine.monitor_engine()
 

@@ -35,6 +35,7 @@ from swarmbus.agent.drivers.docker import containerd as docker_containerd
 from swarmbus.agent.drivers.docker import state as docker_state
 from swarmbus.agent.drivers.docker.attach import DockerAttachStream, EngineError, RegistryTimeout
 from swarmbus.agent.drivers.docker.devices import is_missing_gpu_driver_error
+from swarmbus.agent.drivers.docker.image_rules import EngineImage
 from swarmbus.agent.drivers.docker.networks import conflicting_networks, list_foreign_subnets
 from swarmbus.agent.drivers.docker.pull_progress import PullProgress
 from swarmbus.agent.drivers.docker.spec import TASK_LABEL, EngineFeatures, Json, standalone_task_id
@@ -65,6 +66,8 @@ _ON_NETWORKS = ("created", "running", "paused", "restarting")
 """Container states in which a container's networks must not be removed. Exited containers don't need their networks."""
 REFRESH_INTERVAL_S = 30.0
 EVENTS = ("start", "die", "oom", "health_status", "destroy", "kill", "exec_die")
+_STREAM_HEADERS = {"Connection": "close"}
+"""Otherwise, a stream that is closed just as it finishes leaves a closed socket in the connection pool."""
 
 ResultT = TypeVar("ResultT")
 
@@ -356,6 +359,28 @@ class DockerEngineClient:
             is_pulled = await docker_containerd.is_from_registry(found, info, await self._get_api_version())
         return found if is_pulled else msgspec.structs.replace(found, digests=None)
 
+    async def list_image_names(self) -> dict[str, frozenset[str]]:
+        """Return the names of every image by its ID, including unnamed and intermediate images."""
+        found = await self._call_in_thread_pool(lambda client: client.images(all=True))
+        return {each.id: each.names for each in msgspec.convert(found or (), tuple[docker_state.ImageSummary, ...])}
+
+    async def inspect_image(self, image: str) -> EngineImage | None:
+        try:
+            found = await self._fetch(docker_state.InspectedImage, lambda client: client.inspect_image(image))
+        except NotFound:
+            return None
+        return found.to_engine_image()
+
+    async def list_step_sizes(self, image: str) -> tuple[int, ...]:
+        """Return the bytes that each build step of an image added, oldest first, without the empty steps."""
+        steps = await self._call_in_thread_pool(lambda client: client.history(image))
+        return tuple(int(each["Size"]) for each in reversed(steps or ()) if each.get("Size"))
+
+    async def remove_image(self, image: str) -> None:
+        """Remove a name or an image, but not its parents. Raises AlreadyExists (HTTP 409) if it is in use."""
+        async with self._expensive_calls:
+            await self._call_in_thread_pool(lambda client: client.remove_image(image, force=False, noprune=True))
+
     async def _get_api_version(self) -> tuple[int, int]:
         major, minor = str(await self._call_in_thread_pool(lambda client: client.api_version)).split(".")
         return int(major), int(minor)
@@ -402,7 +427,7 @@ class DockerEngineClient:
                 response = client.post(
                     f"{client.base_url}/v{client.api_version}/images/create",
                     params={"fromImage": repository, "tag": digest or tag or DEFAULT_TAG},
-                    headers=_build_registry_auth_header(registry_auth),
+                    headers=_build_registry_auth_header(registry_auth) | _STREAM_HEADERS,
                     stream=True,
                     timeout=timeout_s,
                 )
@@ -448,7 +473,7 @@ class DockerEngineClient:
 
         def open_stream(client: docker.APIClient) -> CancellableStream:
             url = f"{client.base_url}/v{client.api_version}/containers/{name}/logs"
-            response = client.get(url, params=dict(options), stream=True, timeout=None)
+            response = client.get(url, params=dict(options), headers=_STREAM_HEADERS, stream=True, timeout=None)
             if response.status_code == requests.codes.not_found:
                 raise NotFound(f"container {name} not found")
             if not response.ok:

@@ -17,7 +17,9 @@ from swarmbus.agent.core.driver_results import exit_from_code
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.probes import format_probe_failure
 from swarmbus.agent.drivers.api import Exit, Stats
+from swarmbus.agent.drivers.docker.image_rules import EngineImage, normalize_name
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.networking.engine_names import BUILD_LABEL
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.states import PublishMode
@@ -28,6 +30,8 @@ LOCAL: Final = "local"
 """The engine's built-in volume driver."""
 ANONYMOUS: Final = "com.docker.volume.anonymous"
 """The label that Engine 24 and later set on anonymous volumes."""
+_NO_NAME: Final = ("<none>", "moby-dangling@")
+"""The prefixes of the placeholders that engines list for an image without a name."""
 _UNNAMED: Final = re.compile("[0-9a-f]{64}")
 """Matches the names that the engine generates for anonymous volumes."""
 
@@ -92,6 +96,46 @@ class LocalImage(msgspec.Struct, frozen=True):
         digests = {each.partition("@")[0]: each.partition("@")[2] for each in self.digests or ()}
         digest = digests.get(repository) or next(iter(digests.values()), self.id)
         return short_digest(digest)
+
+
+class ImageSummary(msgspec.Struct, frozen=True):
+    id: str = msgspec.field(name="Id")
+    tags: list[str] | None = msgspec.field(default=None, name="RepoTags")
+    digests: list[str] | None = msgspec.field(default=None, name="RepoDigests")
+
+    @property
+    def names(self) -> frozenset[str]:
+        listed = (*(self.tags or ()), *(self.digests or ()))
+        return frozenset(normalize_name(each) for each in listed if not each.startswith(_NO_NAME))
+
+
+class _ImageLayers(msgspec.Struct, frozen=True):
+    layers: tuple[str, ...] | None = msgspec.field(default=None, name="Layers")
+
+
+class _ImageMetadata(msgspec.Struct, frozen=True):
+    tagged_at: str = msgspec.field(default="", name="LastTagTime")
+
+
+class InspectedImage(ImageSummary, frozen=True):
+    parent: str = msgspec.field(default="", name="Parent")
+    created_at: str = msgspec.field(default="", name="Created")
+    size: int = msgspec.field(default=0, name="Size")
+    config: ContainerConfig | None = msgspec.field(default=None, name="Config")
+    root: _ImageLayers = msgspec.field(default=_ImageLayers(), name="RootFS")
+    metadata: _ImageMetadata = msgspec.field(default=_ImageMetadata(), name="Metadata")
+
+    def to_engine_image(self) -> EngineImage:
+        return EngineImage(
+            id=self.id,
+            names=self.names,
+            parent=self.parent,
+            layers=self.root.layers or (),
+            created_at=parse_engine_timestamp(self.created_at),
+            tagged_at=parse_engine_timestamp(self.metadata.tagged_at),
+            built_as=((self.config or ContainerConfig()).labels or {}).get(BUILD_LABEL, ""),
+            size_bytes=self.size,
+        )
 
 
 class LocalVolume(msgspec.Struct, frozen=True):
@@ -160,6 +204,7 @@ class ContainerSummary(msgspec.Struct, frozen=True):
     status: str = msgspec.field(default="", name="Status")
     """Human-readable status: the time in the current state, and the health in parentheses."""
     mounts: list[MountPoint] | None = msgspec.field(default=None, name="Mounts")
+    image_id: str = msgspec.field(default="", name="ImageID")
 
     @property
     def name(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -29,6 +28,7 @@ from swarmbus.agent.drivers.docker.networks import (
     is_overlay_bridge,
     list_free_address_ranges,
 )
+from swarmbus.agent.drivers.docker.owned_images import DISK_FULL, retry_after_cleanup
 from swarmbus.agent.drivers.docker.spec import (
     IMAGE_LABEL,
     RESOLVER,
@@ -75,10 +75,6 @@ _SYSTEM_DIRECTORIES = frozenset(
     {f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "go", "include", "lib", "sbin", "share")}
     | {"/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/lib/apt", "/var/lib/dpkg", "/var/tmp"}  # noqa: S108 - these paths are skipped
 )
-_DISK_FULL = re.compile(
-    "no space left on device|disk quota exceeded|507 Insufficient Storage|no room for [0-9]+ MB more"
-)
-"""Matches Docker Engine's disk-full error messages, including those that it relays from the cluster's image registry."""
 
 
 class DockerController:
@@ -97,6 +93,8 @@ class DockerController:
         self._host_ports: dict[PortNeed, ChosenPort] = {}
         self._credentials = context.credentials
         self._find_logins = context.find_task_logins
+        self._free_space = context.free_space
+        self._has_lost_image = False
         self._files = files
         self._name = bundle.name
         self._on_progress: Callable[[str], None] = lambda _: None
@@ -131,7 +129,7 @@ class DockerController:
                 on_failure.callback(self._release_host_ports)
                 bundle = replace(bundle, ports=tuple(map(self._assign_host_port, bundle.ports)))
                 config = build_container_config(bundle, addr=self._addr, files=files, note=note, engine=engine)
-                await self._create_container(config)
+                await retry_after_cleanup(partial(self._create_container, config), self._free_space)
                 on_failure.pop_all()
         except AlreadyExists as error:
             if await self._find_container() is None:
@@ -142,6 +140,9 @@ class DockerController:
         except (api.Temporary, api.Rejected):
             raise
         except (api.DriverError, NotFound) as error:
+            if "no such image" in str(error).lower() and not self._has_lost_image:
+                self._has_lost_image = True  # Any node on this engine may have just freed the image.
+                raise api.Temporary("the image was removed before the container was created") from error
             for path, node in bundle.required_directories.items():
                 if str(error).rstrip("/").endswith(f"bind source path does not exist: {path.rstrip('/')}"):
                     raise build_missing_directory_error(path, node) from error
@@ -551,4 +552,4 @@ def find_container_cgroups(container_id: str, pid: int) -> api.UsageSource | Non
 
 def build_prepare_error(message: str) -> api.Rejected:
     """Return the error for a container that the engine failed to prepare."""
-    return (api.NoSpace if _DISK_FULL.search(message) else api.Rejected)(message)
+    return (api.NoSpace if DISK_FULL.search(message) else api.Rejected)(message)

@@ -13,6 +13,8 @@ STANDALONE_LABEL: Final = "swarmbus.guest.id"
 """The label of a standalone container on cluster networks. Its value is the task that reserves its addresses."""
 ATTACHMENTS_LABEL: Final = "swarmbus.guest.places"
 """The label that describes a standalone container's network attachments."""
+BUILD_LABEL: Final = "swarmbus.build"
+"""The label of an image that a deployment built. Its value is the image's name on that engine."""
 GLIBC_LABEL: Final = "swarmbus.glibc"
 """The engine label with the version of a node's glibc, which determines the compiled packages that it can run.
 

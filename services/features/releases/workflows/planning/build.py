@@ -15,6 +15,7 @@ from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.networking.engine_names import BUILD_LABEL
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.health_summary import format_count
@@ -139,7 +140,8 @@ async def build_and_push(
         owners = [each for each in specs if each.annotations.name in services]
         platform = choose_image_platform(await context.client.nodes.list(stale=True), owners)
         flags = [arg for name in names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
-        await run_docker("build", *flags, *options, output=log)
+        # The label lets a node on this host remove the image after a later build has taken its name.
+        await run_docker("build", *flags, "--label", f"{BUILD_LABEL}={names[0]}", *options, output=log)
         stack = specs[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
         references, found = await push.push_image(context, *names, stack=stack)
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
