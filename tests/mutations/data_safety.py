@@ -132,4 +132,25 @@ DATA_SAFETY = (
         ")",
         "unit/cli/test_preview_environments.py::test_preview_volumes_still_expire_after_redeployment",
     ),
+    *(
+        Planted(
+            description=f"cleanup removes a Docker image {condition}",
+            file=f"services/agent/drivers/docker/{module}.py",
+            before=before,
+            after=after,
+            units=(
+                "tests/unit/agent/test_docker_image_rules.py::test_pulled_image_is_removed_only_when_nothing_protects_it",
+            ),
+        )
+        for module, condition, before, after in (
+            ("owned_images", "that the engine had before the pull", "image.id not in foreign_ids", "True"),
+            ("owned_images", "without the leader's list", "if not retention.is_known:", "if False:"),
+            ("owned_images", "that a service needs", "*retention.current, ", ""),
+            ("owned_images", "that a rollback can't pull again", "*rollback, ", ""),
+            ("owned_images", "that was tagged meanwhile", " or not latest.names <= image.names", ""),
+            ("image_rules", "that a user tagged", " and image.names <= owned[image.id]", ""),
+            ("image_rules", "that a container uses", " and image.id not in in_use", ""),
+            ("image_rules", "that a user built on", "each.is_built_on(image)", "False"),
+        )
+    ),
 )

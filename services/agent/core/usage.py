@@ -38,6 +38,7 @@ class Reading(NamedTuple):
     """Monotonic time."""
     cpu_s: float
     memory_bytes: float
+    memory_kills: int = 0
 
 
 class _TaskUsage(Struct):

@@ -451,6 +451,8 @@ class Stats:
     memory_bytes: int = 0
     """Memory in use, without the file cache that the kernel can reclaim."""
     pids: int = 0
+    memory_kills: int = 0
+    """A counter of the task's processes that were killed for lack of memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -451,6 +451,7 @@ class _SessionAttempt:
             metrics=session._metrics.get_latest_values(),
             wants_retained_images=session._retained_images.is_list_due(),
             status_results=session._status_commands.take_results(),
+            memory_kills=session._usage.memory_kills.list_recent(session._runtime.clock.monotonic()),
             unsaved_databases=session._database_files.list_results(),
         )
         reply = await self._connection.call(

@@ -16,6 +16,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from swarmbus.agent.core.memory_kills import MemoryKillTracker
 from swarmbus.agent.core.usage import Reading, StartedTask, UsageAggregator
 from swarmbus.agent.drivers.api import SupportsStats, SupportsUsageSource, UsageSource
 from swarmbus.agent.shell.managed_task import ManagedTask
@@ -60,6 +61,7 @@ class TaskUsageMonitor:
         self._tasks = tasks
         self._log = Log("usage")
         self._aggregator = UsageAggregator()
+        self.memory_kills = MemoryKillTracker()
         self._trees = ProcessTreeMeter()
         self._meters: dict[TaskId, _Meter] = {}
         self._latest: tuple[float, bytes] | None = None
@@ -106,6 +108,7 @@ class TaskUsageMonitor:
                 await asyncio.wait(callers, timeout=self._driver_timeout_s)
         if any(meter.source is not None for meter in self._meters.values()):
             readings |= await asyncio.to_thread(self._read_kernel_counters)
+        self.memory_kills.record_pass(tasks, readings)
         rows = self._aggregator.record_pass(started_at, tasks, readings)
         return None if rows is None else pack_rows(rows)
 
@@ -122,7 +125,7 @@ class TaskUsageMonitor:
                 if meter.source is None and isinstance(controller, SupportsStats):
                     stats = await controller.stats()
                     readings[entry.task.id] = Reading(
-                        self._clock.monotonic(), float(stats.cpu_s), float(stats.memory_bytes)
+                        self._clock.monotonic(), float(stats.cpu_s), float(stats.memory_bytes), int(stats.memory_kills)
                     )
             except (OSError, SwarmError) as error:
                 self._log.debug("failed to measure task", task=entry.task.id, reason=str(error))
@@ -134,14 +137,19 @@ class TaskUsageMonitor:
 
     def _read_kernel_counters(self) -> dict[TaskId, Reading]:
         """Read the tasks that have a usage source. Runs in a thread, while nothing else uses the meters."""
-        counters: dict[TaskId, tuple[float, float | None, int | None]] = {}
+        counters: dict[TaskId, tuple[float, float | None, int | None, int]] = {}
         main_pids: dict[TaskId, int] = {}
         for task_id, meter in self._meters.items():
             if meter.source is None:
                 continue
             files = meter.files = meter.files or CgroupUsageFiles.find(meter.source.cgroups)
             try:
-                counters[task_id] = self._clock.monotonic(), files.read_cpu_seconds(), files.read_memory_bytes()
+                counters[task_id] = (
+                    self._clock.monotonic(),
+                    files.read_cpu_seconds(),
+                    files.read_memory_bytes(),
+                    files.count_oom_kills(),
+                )
             except (OSError, ValueError):
                 # The task has exited or has moved to other cgroups, so query its driver again.
                 meter.source, meter.files, meter.is_located = None, None, False
@@ -152,11 +160,11 @@ class TaskUsageMonitor:
         with suppress(OSError):
             trees = self._trees.measure(main_pids)
         readings = {}
-        for task_id, (at, cpu_s, memory) in counters.items():
+        for task_id, (at, cpu_s, memory, kills) in counters.items():
             if (tree := trees.get(task_id)) is not None:
                 cpu_s, memory = tree[0] if cpu_s is None else cpu_s, tree[1] if memory is None else memory
             if cpu_s is not None and memory is not None:
-                readings[task_id] = Reading(at, cpu_s, memory)
+                readings[task_id] = Reading(at, cpu_s, memory, kills)
         return readings
 
 

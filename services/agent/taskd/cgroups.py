@@ -87,6 +87,14 @@ class CgroupUsageFiles(NamedTuple):
         cache = read_counter(f"{directory}/memory.stat", key)
         return max(0, int(read_kernel_file(self.memory)) - cache)
 
+    def count_oom_kills(self) -> int:
+        """Return the number of processes that the OOM killer has killed, or 0 if the kernel doesn't count them."""
+        directory, _, name = self.memory.rpartition("/")
+        events = "memory.events" if name == "memory.current" else "memory.oom_control"
+        with suppress(FileNotFoundError):
+            return read_counter(f"{directory}/{events}", b"oom_kill") if self.memory else 0
+        return 0
+
 
 class TaskCgroups:
     """The cgroups of one task, one per hierarchy.

@@ -6,7 +6,12 @@ from typing import Final
 
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.features.databases.core.detached import suggest_detached_database
-from swarmbus.features.databases.core.issues import find_database_issues, find_outage_issues, list_report_remedies
+from swarmbus.features.databases.core.issues import (
+    find_database_issues,
+    find_outage_issues,
+    format_memory_command,
+    list_report_remedies,
+)
 from swarmbus.features.databases.core.member_issues import describe_database
 
 PART: Final = HealthPart(
@@ -14,5 +19,6 @@ PART: Final = HealthPart(
     find_outage_issues=find_outage_issues,
     describe_service=describe_database,
     list_report_remedies=list_report_remedies,
+    format_memory_command=format_memory_command,
     suggest_database=suggest_detached_database,
 )

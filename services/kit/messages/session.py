@@ -15,7 +15,7 @@ from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
 from swarmbus.kit.messages.node_storage import StorageQuestion
 from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
-from swarmbus.kit.messages.task_reports import StatusResult, UnsavedDatabases
+from swarmbus.kit.messages.task_reports import MemoryKills, StatusResult, UnsavedDatabases
 from swarmbus.kit.model import objects
 from swarmbus.kit.model.ids import NodeId, SessionId, TaskId, VolumeId
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
@@ -112,6 +112,8 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     status_results: tuple[StatusResult, ...] | None = None
     """The results of some or all of the node's status commands, or None if its release doesn't run them."""
     unsaved_databases: tuple[UnsavedDatabases, ...] | None = None
+    """The node's current results, or None if this heartbeat doesn't report them."""
+    memory_kills: tuple[MemoryKills, ...] | None = None
     """The node's current results, or None if this heartbeat doesn't report them."""
 
 

@@ -15,6 +15,8 @@ HEARTBEAT_RESULTS_MAX = 200
 HEARTBEAT_DATABASE_TASKS_MAX = 100
 DATABASES_MAX = 8
 """The maximum number of unsaved databases that are reported for one task."""
+OUT_OF_MEMORY_S = 3600.0
+"""How long an out-of-memory kill remains an issue."""
 SEARCH_DATABASES_COMMAND = ("swarmbus-search-databases",)
 """A command for an exec session that the agent answers itself, with a line for each of the task's unsaved databases.
 
@@ -28,6 +30,15 @@ class UnsavedDatabases(Value, frozen=True, kw_only=True):
     task_id: TaskId
     paths: tuple[str, ...]
     """Relative to the application's files for a native process, and absolute in a container."""
+
+
+class MemoryKills(Value, frozen=True, kw_only=True):
+    """The processes of a running task that were recently killed for lack of memory."""
+
+    task_id: TaskId
+    count: int
+    age_s: float = 0.0
+    """The time since the first of them was killed."""
 
 
 class StatusResult(Value, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,14 +19,21 @@ from swarmbus.agent.shell import metric_commands
 from swarmbus.agent.shell.metric_commands import CONCURRENT_MAX, MetricCommandRunner
 from swarmbus.agent.shell.usage import TaskUsageMonitor
 from swarmbus.kit.messages.service_load import MetricCommand, unpack_usage
-from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.kit.model.specs import ContainerSpec, ResourceRequirements, Resources, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.components.process_tasks import ProcessDriverHarness, bundle_of, logged, run, shell
 from tests.support.components.taskd_cleanup import stop_all
 from tests.support.fakes.scripted_dispatcher import describe_tasks, make_spec, make_task, one_agent, task_id
-from tests.support.oracles.task_usage import BUSY_SCRIPT, build_entry, check_metric_commands, check_usage
+from tests.support.oracles.task_usage import (
+    BUSY_SCRIPT,
+    GREEDY_SCRIPT,
+    build_entry,
+    check_memory_kills,
+    check_metric_commands,
+    check_usage,
+)
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -38,6 +46,17 @@ def test_process_task_is_measured_and_runs_metric_commands() -> None:
         controller = await harness.running(bundle_of("t1", shell(BUSY_SCRIPT)))
         await check_usage(controller)
         await check_metric_commands(controller)
+
+    run(work)
+
+
+@pytest.mark.skipif(
+    not os.access("/sys/fs/cgroup/memory", os.W_OK), reason="on cgroup v2, a limit kills the whole task"
+)
+def test_child_killed_for_memory_is_reported() -> None:
+    async def work(harness: ProcessDriverHarness) -> None:
+        spec = TaskSpec(resources=ResourceRequirements(limits=Resources(memory_bytes=32 << 20)))
+        await check_memory_kills(await harness.running(bundle_of("t1", shell(GREEDY_SCRIPT), spec=spec)))
 
     run(work)
 

@@ -64,7 +64,13 @@ from tests.support.fakes.scripted_dispatcher import (
     one_agent,
     task_id,
 )
-from tests.support.oracles.task_usage import BUSY_SCRIPT, check_metric_commands, check_usage
+from tests.support.oracles.task_usage import (
+    BUSY_SCRIPT,
+    GREEDY_SCRIPT,
+    check_memory_kills,
+    check_metric_commands,
+    check_usage,
+)
 from tests.support.running import run_async
 from tests.support.third_party.docker_engine import (
     IMAGE,
@@ -520,6 +526,17 @@ def test_exec_command_is_killed_when_session_closes_before_it_starts(engine: Doc
             await session.close()
             async with asyncio.timeout(scaled(10)):
                 assert await session.wait() == 128 + signal.SIGKILL
+
+    run_async(scenario())
+
+
+def test_child_killed_for_memory_is_reported(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node:
+            controller = await node.task(GREEDY_SCRIPT, limits=Resources(memory_bytes=32 << 20))
+            await prepare_and_start(controller)
+            await check_memory_kills(SimpleNamespace(locate_usage=controller.locate_usage))
+            await check_memory_kills(SimpleNamespace(stats=controller.stats))
 
     run_async(scenario())
 

@@ -41,7 +41,13 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.components.taskd_cleanup import stop_all
 from tests.support.components.taskd_harness import is_alive
 from tests.support.fakes.scripted_dispatcher import CLUSTER, make_spec, make_task
-from tests.support.oracles.task_usage import BUSY_SCRIPT, check_metric_commands, check_usage
+from tests.support.oracles.task_usage import (
+    BUSY_SCRIPT,
+    GREEDY_SCRIPT,
+    check_memory_kills,
+    check_metric_commands,
+    check_usage,
+)
 from tests.support.running import run_async
 from tests.support.third_party.rootfs import make_rootfs, missing
 
@@ -273,6 +279,17 @@ def test_limits_are_enforced_and_oom_kill_is_reported(tmp_path: Path, image: Pat
             measured = await few.stats()
             assert measured.memory_bytes > 0
             assert measured.pids >= 1
+
+    run_async(scenario())
+
+
+def test_child_killed_for_memory_is_reported(tmp_path: Path, image: Path) -> None:
+    async def scenario() -> None:
+        async with oci_node(tmp_path, image) as node:
+            controller = await node.task(GREEDY_SCRIPT, limits=Resources(memory_bytes=32 << 20))
+            await controller.prepare()
+            await controller.start()
+            await check_memory_kills(controller)
 
     run_async(scenario())
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.agent.core.metric_output import MetricFailed
 from swarmbus.agent.core.task import TaskStateMachine
@@ -25,6 +26,8 @@ from tests.support.waiting import eventually, scaled
 
 BUSY_SCRIPT = "while [ ! -e idle ]; do (i=0; while [ $i -lt 2000 ]; do i=$((i+1)); done); done; exec sleep 1000"
 """Uses CPU time only in short-lived children, until the file ``idle`` exists."""
+GREEDY_SCRIPT = "(x=x; while :; do x=$x$x; done); exec sleep 1000"
+"""Keeps running after a child has exceeded the memory limit."""
 
 
 def build_entry(number: int, controller: Any) -> ManagedTask:
@@ -48,6 +51,18 @@ async def check_usage(controller: Any) -> None:
                 assert 0 < row.memory_bytes < 64 << 20
                 cpu_s += row.cpu_cores * (clock.monotonic() - at)
             at = clock.monotonic()
+
+
+async def check_memory_kills(controller: Any) -> None:
+    """Check that the killed child of a task that runs ``GREEDY_SCRIPT`` is reported."""
+    clock, entry = SystemClock(), build_entry(1, controller)
+    entry.machine.status = replace(entry.machine.status, timestamp=clock.wall())
+    monitor = TaskUsageMonitor(clock, {task_id(1): entry})
+    async with asyncio.timeout(scaled(10)):
+        while not (found := monitor.memory_kills.list_recent(clock.monotonic())):
+            await asyncio.sleep(0.05)
+            await monitor.measure()
+    assert [each.task_id for each in found] == [task_id(1)]
 
 
 async def check_metric_commands(controller: Any) -> None:

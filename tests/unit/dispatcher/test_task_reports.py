@@ -16,7 +16,13 @@ from swarmbus.features.alerts.core.notifications import (
 from swarmbus.features.alerts.records import Alert, AlertFormat
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.session import Heartbeat
-from swarmbus.kit.messages.task_reports import StatusResult, TaskReport, TaskReportsRequest
+from swarmbus.kit.messages.task_reports import (
+    OUT_OF_MEMORY_S,
+    MemoryKills,
+    StatusResult,
+    TaskReport,
+    TaskReportsRequest,
+)
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Replicated
@@ -149,3 +155,24 @@ def test_leader_change_neither_resolves_nor_repeats_status_alert() -> None:
         assert plan_next_notification(alert, tracked, DeliveryState(), swarm.now) is None
         if step_s:
             swarm.send(swarm.first, report=warn("lag"))
+
+
+def test_memory_kills_are_one_warning_until_withdrawn_or_expired() -> None:
+    swarm = ReportingSwarm(command="")
+
+    def send(node: NodeId, *tasks: Task, age_s: float = 0.0) -> None:
+        kills = tuple(MemoryKills(task_id=each.id, count=7, age_s=age_s) for each in tasks)
+        swarm.intake.record_heartbeat(node, Heartbeat(session_id=SessionId(""), memory_kills=kills), swarm.now)
+
+    send(swarm.first.node_id, swarm.second)
+    send(swarm.second.node_id, swarm.second, age_s=float("nan"))
+    assert swarm.list_issues() == ()
+    for task in (swarm.first, swarm.second):
+        send(task.node_id, task)
+    (issue,) = swarm.list_issues()
+    assert "killed 14 of its processes" in issue.text
+    assert (issue.severity, issue.is_unavailable) == (WARN, False)
+    send(swarm.first.node_id)
+    assert [(each.key, "killed 7" in each.text) for each in swarm.list_issues()] == [(issue.key, True)]
+    swarm.now += OUT_OF_MEMORY_S + 1
+    assert swarm.list_issues() == ()

@@ -105,6 +105,8 @@ class DockerEngineClient:
         self._shared_client: _RefCountedClient | None = None
         self._client_lock = threading.Lock()
         self._watched: dict[str, set[asyncio.Event]] = {}
+        self.oom_events: dict[str, int] = {}
+        """The number of out-of-memory events by container name, for containers whose cgroups the agent can't read."""
         self.networking = asyncio.Lock()
         """Held while a container is being connected to networks, so that those networks aren't removed as unused
         meanwhile.
@@ -524,6 +526,10 @@ class DockerEngineClient:
                 standalone_task = standalone_task_id(attributes)
                 if event.get("Action") == "destroy" and standalone_task in self.reserved_networks:
                     self.removed_standalone_tasks.add(standalone_task)
+                if event.get("Action") == "oom" and (name := attributes.get("name")):
+                    self.oom_events[name] = self.oom_events.get(name, 0) + 1
+                elif event.get("Action") == "destroy":
+                    self.oom_events.pop(attributes.get("name"), None)
                 self._wake_container_watchers(standalone_task or attributes.get("name"))
                 if event.get("Action") == "start":
                     await self._kill_if_task_finished(attributes.get("name", ""), attributes)

@@ -226,7 +226,7 @@ class OwnedImages:
             if found := known if is_current else await self._engine.inspect_image(image_id):
                 images[image_id] = found
         self._inspected, record = images, self._record
-        # An image or a name that is gone belongs to whoever adds it again.
+        # A user may add a removed image or name again, so drop it from the record.
         record.images = {key: names & images[key].names for key, names in record.images.items() if key in images}
         self._logins = {key: login for key, login in self._logins.items() if key in record.images}
         is_containerd = self._engine.info is not None and self._engine.info.uses_containerd_store

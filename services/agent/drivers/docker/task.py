@@ -428,7 +428,8 @@ class DockerController:
 
     async def stats(self) -> api.Stats:
         container = await self._require_started_container()
-        return convert_container_stats(await self._engine.stats(container.id))
+        stats = convert_container_stats(await self._engine.stats(container.id))
+        return replace(stats, memory_kills=self._engine.oom_events.get(self._name, 0))
 
     async def locate_usage(self) -> api.UsageSource | None:
         container = await self._require_started_container()

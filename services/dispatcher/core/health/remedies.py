@@ -9,6 +9,8 @@ from __future__ import annotations
 import shlex
 
 from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.health.health_part import HealthPart
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.stored_logins import format_login_command
@@ -77,6 +79,15 @@ def suggest_directory_fix(path: str, node: str) -> Remedy:
     )
 
 
+def suggest_memory_fix(service: Service) -> Remedy:
+    if not (limit := service.spec.task.resources.limits.memory_bytes):
+        return suggest("it has no memory limit, so reduce the memory use of the tasks on its node, or add memory there")
+    doubled = f"{max(1, limit >> 19)}M"
+    commands = (part.format_memory_command(service, doubled) for part in load_parts(HealthPart))
+    command = next(filter(None, commands), swarmctl("service update --limit-memory", doubled, service.name))
+    return suggest(f"reduce its memory use, or raise its limit of {limit / (1 << 20):g} MiB with ", command)
+
+
 def suggest_exit_fix(service: Service, task: Task) -> Remedy:
     """Return the remedy for a task that exited or was rejected. Logs are suggested only if the task has run."""
     reason, name = get_status_reason(task.status), service.name
@@ -89,9 +100,8 @@ def suggest_exit_fix(service: Service, task: Task) -> Remedy:
             swarmctl("service update --image", Placeholder("IMAGE"), name),
         )
         return suggest(remedy, suggest_registry_login(service, task))
-    if code is ReasonCode.OUT_OF_MEMORY and (limit := service.spec.task.resources.limits.memory_bytes):
-        doubled = swarmctl("service update --limit-memory", f"{max(1, limit >> 19)}M", name)
-        return suggest(f"reduce its memory use, or raise its limit of {limit / (1 << 20):g} MiB with ", doubled)
+    if code is ReasonCode.OUT_OF_MEMORY and service.spec.task.resources.limits.memory_bytes:
+        return suggest_memory_fix(service)
     if code is ReasonCode.DIRECTORY_MISSING:
         return suggest_directory_fix(reason.detail, reason.subject)
     if code is ReasonCode.HOST_VOLUME_DENIED:

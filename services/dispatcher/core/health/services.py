@@ -25,7 +25,11 @@ from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issu
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.health.slots import INSPECTED_TASKS_MAX, find_unserved_issue, list_volume_problems
 from swarmbus.dispatcher.core.health.suspects import find_crash_cause
-from swarmbus.dispatcher.core.health.task_reports import find_status_issues, find_unsaved_database_issues
+from swarmbus.dispatcher.core.health.task_reports import (
+    find_memory_kill_issues,
+    find_status_issues,
+    find_unsaved_database_issues,
+)
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.health.updates import (
     diagnose_mixed_images,
@@ -102,6 +106,7 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     yield from find_certificate_issues(context, service)
     yield from find_volume_issues(context, problems)
     yield from find_status_issues(context, service)
+    yield from find_memory_kill_issues(context, service)
     yield from find_unsaved_database_issues(context, service)
     yield from _find_root_task_issue(context, service)
 

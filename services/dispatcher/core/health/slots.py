@@ -65,6 +65,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.messages.task_reports import OUT_OF_MEMORY_S
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import ReplicatedJob
@@ -98,8 +99,6 @@ RECOVERED_S = 60.0
 """A task that ran for this long ended a series of failures, unless that keeps happening in a slow crash loop."""
 CRASH_LOOP_FAILURES_MIN = 3
 """The number of consecutive failures from which a slot can be in a slow crash loop."""
-OUT_OF_MEMORY_S = 3600.0
-"""How long a task that was killed for its memory use is reported after its replacement has recovered."""
 
 
 class _Problem(NamedTuple):

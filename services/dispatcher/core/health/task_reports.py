@@ -1,4 +1,4 @@
-"""Turns the results of a service's status command, and its unsaved databases, into issues.
+"""Turns the results of a service's status command, its unsaved databases, and its killed processes into issues.
 
 Invariants:
 
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.health_part import HealthPart
-from swarmbus.dispatcher.core.health.remedies import format_logs_command
+from swarmbus.dispatcher.core.health.remedies import format_logs_command, suggest_memory_fix
 from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult, has_status_command
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task
@@ -61,6 +61,16 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
         for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(HealthPart))):
             remedy = suggest(advice, "; to use SQLite instead, ", remedy)
         yield build_service_issue("service", service, WARN, text, "unsaved-database", since=since, remedy=remedy)
+
+
+def find_memory_kill_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
+    if context.task_reports and (kills := list(context.task_reports.list_memory_kills(service.id, context.now))):
+        count, since = sum(each.count for each in kills), min(each.since for each in kills)
+        text = (
+            f"service {service.name} keeps running, but the kernel killed {count} of its processes for lack of memory"
+        )
+        remedy = suggest_memory_fix(service)
+        yield build_service_issue("service", service, WARN, text, "memory-kills", since=since, remedy=remedy)
 
 
 def _describe_missing_report(

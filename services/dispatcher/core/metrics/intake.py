@@ -103,6 +103,8 @@ class ReportIntake:
         """Process a heartbeat's measurements and status reports. Invalid ones are ignored, so the node stays up."""
         self._planning.enqueue_keys(self._canaries, self._canaries.record_contact(node, now))
         self.task_reports.record_results(node, heartbeat.status_results, now)
+        if heartbeat.memory_kills is not None:
+            self.task_reports.record_memory_kills(node, heartbeat.memory_kills, now)
         if heartbeat.unsaved_databases is not None:
             self.task_reports.databases.record(node, heartbeat.unsaved_databases)
         if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:

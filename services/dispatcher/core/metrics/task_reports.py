@@ -18,6 +18,8 @@ from swarmbus.dispatcher.core.base.object_lookup import find_service
 from swarmbus.dispatcher.core.metrics.unsaved_databases import UnsavedDatabaseReports
 from swarmbus.kit.messages.task_reports import (
     HEARTBEAT_RESULTS_MAX,
+    OUT_OF_MEMORY_S,
+    MemoryKills,
     StatusResult,
     TaskReport,
     TaskReportsReply,
@@ -47,6 +49,12 @@ class ReceivedResult(Struct, frozen=True, kw_only=True):
     """When this leader first received each current problem, by the warning's code, ``FAILING``, or ``STALE``."""
 
 
+class ReceivedKills(Struct, frozen=True):
+    count: int
+    since: float
+    received_at: float
+
+
 class TaskReports:
     """The results of one leadership term."""
 
@@ -56,6 +64,22 @@ class TaskReports:
         self.outdated_nodes: set[NodeId] = set()
         """The nodes whose release doesn't run status commands."""
         self.databases = UnsavedDatabaseReports(state)
+        self._memory_kills: dict[NodeId, dict[TaskId, ReceivedKills]] = {}
+
+    def record_memory_kills(self, node: NodeId, results: Sequence[MemoryKills], now: float) -> None:
+        """Replace a node's results. Only those about its own tasks are ever read."""
+        earlier = self._memory_kills.pop(node, {})
+        for each in results[:HEARTBEAT_RESULTS_MAX]:
+            if each.count > 0 and 0 <= each.age_s <= now:
+                since = earlier[each.task_id].since if each.task_id in earlier else now - each.age_s
+                self._memory_kills.setdefault(node, {})[each.task_id] = ReceivedKills(each.count, since, now)
+
+    def list_memory_kills(self, service_id: ServiceId, now: float) -> Iterator[ReceivedKills]:
+        """Yield the results of running tasks. They expire, because a node that is downgraded never withdraws them."""
+        for task in self._state.tasks_of_service(service_id).values() if self._memory_kills else ():
+            kills = self._memory_kills.get(task.node_id or NodeId(""), {}).get(task.id)
+            if kills is not None and _is_serving(task) and now - kills.received_at <= OUT_OF_MEMORY_S:
+                yield kills
 
     def record_results(self, node: NodeId, results: Sequence[StatusResult] | None, now: float) -> None:
         if results is None:
@@ -78,6 +102,7 @@ class TaskReports:
                     del self._results[obj.service_id]
         elif event.new is None:
             self.outdated_nodes.discard(NodeId(obj.id))
+            self._memory_kills.pop(NodeId(obj.id), None)
             self.databases.record(NodeId(obj.id), ())
 
     def list_results(self, service_id: ServiceId) -> list[tuple[Task, ReceivedResult]]:

@@ -23,7 +23,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
-from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import StoreView
 
@@ -70,6 +70,11 @@ def list_report_remedies(view: StoreView, service: Service) -> Sequence[Remedy]:
     if database is None or service not in (server, _find_archiver(view, database)):
         return ()
     return build_report_remedies(database.name)
+
+
+def format_memory_command(service: Service, size: str) -> Remedy:
+    database = definitions.read_database(service)
+    return NO_REMEDY if database is None else swarmctl("db update", database.name, "--memory", size)
 
 
 def find_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
