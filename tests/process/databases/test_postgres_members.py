@@ -23,6 +23,7 @@ from swarmbus.features.databases.programs.server.postgres_setup import build_ver
 from swarmbus.features.databases.records import EmptyOrigin
 from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,
+    CRASHES_FACT,
     MEMBER_PASSWORD_FILE,
     UNRECOVERABLE_EXIT_CODE,
     ServerSettings,
@@ -184,6 +185,21 @@ def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: Database
     current.launch()
     assert members.settle()[0] is current
     assert has_row(current, "on two members")
+
+
+@pytest.mark.parametrize("title", ["checkpointer", "bin/postgres"])
+def test_member_reports_crash_that_patroni_repairs(members: DatabaseMembers, title: str) -> None:
+    primary, *standbys = members.settle()
+
+    def count_crashes() -> list[int]:
+        return [len(each.status.facts.get(CRASHES_FACT, "").split()) for each in (primary, *standbys)]
+
+    expected = count_crashes()
+    expected[0] += 1
+    primary.signal_processes(signal.SIGKILL, title)
+    members.wait_for(lambda: count_crashes() == expected, "the report of the crash")
+    members.settle()
+    assert count_crashes() == expected
 
 
 def test_crashed_primary_fails_over_and_interrupted_rewind_is_cloned(members: DatabaseMembers) -> None:

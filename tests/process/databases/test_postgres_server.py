@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, TRUSTED_EXTENSIONS
 from swarmbus.features.databases.records import EmptyOrigin
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, UNRECOVERABLE_EXIT_CODE
+from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, CRASHES_FACT, UNRECOVERABLE_EXIT_CODE
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD, PROGRAM, DatabaseServer
 from tests.support.hosts import small_disk
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
@@ -152,6 +152,9 @@ def test_server_survives_kills_and_applies_new_password(server: DatabaseServer) 
     )
     assert server.is_healthy()
     wait_until(lambda: "reinitializing" in server.log and server.connect("select 1").returncode == 0, "the recovery")
+    wait_until(
+        lambda: len(server.status.facts.get(CRASHES_FACT, "").split()) == 1, "the report of the crash", timeout_s=30
+    )
 
     server.kill()
     with server.spawn("cat") as unrelated:

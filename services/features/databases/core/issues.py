@@ -15,6 +15,7 @@ from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
+from swarmbus.features.databases.core.restarts import find_restart_issue
 from swarmbus.features.databases.core.runtime_versions import read_image_versions
 from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
@@ -139,6 +140,8 @@ def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issu
         return
     if context.now - service.meta.updated_at >= UNFINISHED_S:
         yield from _find_unfinished_conversion(context, service, database)
+    if not database.is_stopped:
+        yield from find_restart_issue(context, service)
     if database.instance.generation and not database.is_stopped:
         yield from find_member_issues(context, service, database)
 

@@ -25,14 +25,16 @@ def adopt_orphans() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def reap_orphans(child: subprocess.Popen[bytes]) -> None:
-    """Collect exited processes. Patroni would take a zombie for a running server."""
+def reap_orphans(child: subprocess.Popen[bytes]) -> set[int]:
+    """Collect exited processes, and return the IDs of those that failed. Patroni takes a zombie for a running server."""
+    failed = set()
     with suppress(ChildProcessError):
         while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             if exited.si_pid == child.pid:
                 child.wait()
-            else:
-                os.waitpid(exited.si_pid, 0)
+            elif os.waitpid(exited.si_pid, 0)[1]:
+                failed.add(exited.si_pid)
+    return failed
 
 
 def find_postgres_processes(data: Path) -> dict[int, str]:

@@ -41,6 +41,7 @@ from swarmbus.features.databases.programs.server.postgres_origins import check_m
 from swarmbus.features.databases.programs.server.postgres_process import (
     PRIVATE,
     choose_settings,
+    read_ready_pid,
     run_postgres,
     write_wal_limit,
 )
@@ -212,9 +213,12 @@ def _watch(
     """Return when Patroni has exited, with whether it was stopped because of a stall."""
     deadline, cycle, silent_ticks, is_stopping, is_stalled, is_fenced = 0.0, 0.0, 0, False, False, False
     channel.setblocking(False)
+    server_pid = 0
     while patroni.poll() is None:
         time.sleep(_TICK_S)  # noqa: TID251 - polls in a blocking loop
-        processes.reap_orphans(patroni)
+        server_pid = read_ready_pid(task.data) or server_pid
+        if server_pid in processes.reap_orphans(patroni):
+            task.record_crash()
         # In this order, a promotion can't appear to precede the deadline that permits it.
         now, is_writable, silent_ticks = SystemClock().monotonic(), processes.is_writable(task.data), silent_ticks + 1
         with suppress(BlockingIOError, ConnectionError):

@@ -61,14 +61,20 @@ def run_postgres(
     }
     arguments = (f"--{name}={value}" for name, value in settings.items())
     command = (f"{runtime or task.runtime}/bin/postgres", "-D", str(data), *arguments)
-    with ServerProcess(command, (lock, task.run_descriptor)) as server:
+    with ServerProcess(command, (lock, task.run_descriptor), task.record_crash) as server:
         server.wait_until(lambda: is_accepting_connections(data))
         yield server
 
 
 def is_accepting_connections(data: Path) -> bool:
+    return bool(read_ready_pid(data))
+
+
+def read_ready_pid(data: Path) -> int:
+    """Return the ID of the server's main process if it accepts connections, and otherwise 0."""
     lines = read_text_or_empty(data / "postmaster.pid").splitlines()
-    return len(lines) > _STATUS_LINE and lines[_STATUS_LINE].strip() == "ready"
+    is_ready = len(lines) > _STATUS_LINE and lines[_STATUS_LINE].strip() == "ready"
+    return int(lines[0]) if is_ready and lines[0].isdecimal() else 0
 
 
 def _measure_shared_memory() -> int:

@@ -21,6 +21,8 @@ _LINE_BYTES_MAX: Final = 64 << 10
 _LOG_DRAIN_TIMEOUT_S: Final = 5.0
 _FATAL_LINE: Final = re.compile(rb"(?:FATAL|PANIC):  (.*)|^\d+:M .{24} # (.*)")
 """The lines in which PostgreSQL and Valkey give the reason for an exit."""
+_RECOVERY_LINE: Final = re.compile(rb"\d[^\[]*\[\d+\] LOG:  all server processes terminated; reinitializing$")
+"""PostgreSQL's main process logs this line when it restarts the others after a crash."""
 
 
 class Stopped(BaseException):
@@ -41,7 +43,10 @@ def raise_on_stop_signals() -> None:
 class ServerProcess:
     """A server that runs until the ``with`` block exits. Its log goes to standard error."""
 
-    def __init__(self, command: Sequence[str | Path], descriptors: Iterable[int]) -> None:
+    def __init__(
+        self, command: Sequence[str | Path], descriptors: Iterable[int], on_crash: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_crash = on_crash
         self._name = Path(command[0]).name
         self._last_error = ""
         self._process = subprocess.Popen(
@@ -101,6 +106,8 @@ class ServerProcess:
             while line := output.readline(_LINE_BYTES_MAX):
                 if (match := _FATAL_LINE.search(line)) and b"the database system is" not in line:
                     self._last_error = (match[1] or match[2] or b"").decode(errors="replace")[:500]
+                if _RECOVERY_LINE.match(line):
+                    self._on_crash()
                 # Keep reading if the log can't be written, or the server would block.
                 with suppress(OSError):
                     sys.stderr.buffer.write(line)

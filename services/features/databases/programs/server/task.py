@@ -15,6 +15,7 @@ import msgspec
 
 from swarmbus.features.databases.core.server_tuning import Disk, choose_memory_bytes
 from swarmbus.features.databases.task_contract import (
+    CRASHES_FACT,
     DATA_VARIABLE,
     READY_FILE,
     RUN_DIRECTORY,
@@ -31,6 +32,7 @@ from swarmbus.kit.runtime.files import make_directory, write_atomic
 STATUS_INTERVAL_S: Final = 10.0
 START_POLL_INTERVAL_S: Final = 0.05
 _STATUS_AGE_MAX_S: Final = 300.0
+_CRASHES_MAX: Final = 20
 _INHERITED_VARIABLES: Final = ("PATH", "HOME", "TERM", "USER", "LOGNAME", "LD_PRELOAD")
 _T = TypeVar("_T")
 
@@ -45,6 +47,7 @@ class ServerTask:
         self.volume = Path(get_variable(DATA_VARIABLE))
         self.data = self.volume / self.settings.engine.value
         """The data directory. It exists only if it is complete."""
+        self._crash_times: tuple[int, ...] = ()
         self.run_directory = Path(RUN_DIRECTORY).absolute()
         make_directory(self.run_directory)
         self.run_descriptor = os.open(self.run_directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -73,7 +76,12 @@ class ServerTask:
         if not (self.run_directory / READY_FILE).exists():
             raise Unavailable(f"database {self.settings.name} is still starting; try again when it is ready")
 
+    def record_crash(self) -> None:
+        self._crash_times = (*self._crash_times, int(SystemClock().wall()))[-_CRASHES_MAX:]
+
     def write_status(self, warnings: Iterable[StatusWarning], facts: dict[str, str]) -> None:
+        if self._crash_times:
+            facts = {**facts, CRASHES_FACT: " ".join(map(str, self._crash_times))}
         report = StatusReport(
             warnings=tuple(warnings), facts=facts, written_at=SystemClock().wall(), max_age_s=_STATUS_AGE_MAX_S
         )
