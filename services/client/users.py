@@ -145,7 +145,13 @@ def _with_credential(user: User, credential: Credential) -> User:
     from swarmbus.kit.bus.node_key import derive_key_pair  # noqa: PLC0415 - avoids loading cryptography at startup
 
     key = derive_key_pair(credential.secret).public
-    return replace(user, public_key=key, token_digest=hash_token(credential.token), ends_at=credential.ends_at)
+    return replace(
+        user,
+        public_key=key,
+        token_digest=hash_token(credential.token),
+        ends_at=credential.ends_at,
+        issued_at=credential.ends_at - credential.lasts_s,
+    )
 
 
 def _validate_stack_patterns(role: UserRole, stacks: Collection[str]) -> Iterator[Problem]:

@@ -111,7 +111,11 @@ def find_certificate_issues(context: IssueContext, service: Service) -> Iterator
 def _expiry_time_if_imminent(secret: Secret, now: float) -> float:
     """Return a certificate's expiry time if it expires soon, otherwise 0."""
     not_before, at = parse_validity_period(secret.spec.data)
-    return at if at and at - now < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (at - not_before)) else 0.0
+    return at if at and is_expiry_imminent(not_before, at, now) else 0.0
+
+
+def is_expiry_imminent(issued_at: float, expires_at: float, now: float) -> bool:
+    return expires_at - now < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (expires_at - issued_at))
 
 
 def _build_certificate_issue(service: Service, secret: str, severity: str, text: str, remedy: Remedy) -> Issue:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.dispatcher.core.health.credentials import find_ca_issues, find_user_issues
 from swarmbus.dispatcher.core.health.nodes import find_node_issues
 from swarmbus.dispatcher.core.health.quorum import find_quorum_issues
 from swarmbus.dispatcher.core.health.root_causes import CHAIN_MAX, link_and_sort_issues
@@ -42,6 +43,8 @@ def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
     add_unique_issues(find_volume_issues(context, (each for each in context.volume_problems if not each.service)))
     add_unique_issues(find_volume_driver_issues(context))
     add_unique_issues(find_quorum_issues(context))
+    add_unique_issues(find_user_issues(context))
+    add_unique_issues(find_ca_issues(context))
     yield IssuesReply(issues=link_and_sort_issues(found, context.state.services))
 
 

@@ -70,6 +70,8 @@ class User(Value, frozen=True, kw_only=True):
     """Names and patterns of the stacks that the user is limited to. Empty means no limit."""
     used_at: float = 0.0
     """When the user was last active, updated periodically. 0 means never."""
+    issued_at: float = 0.0
+    """When the current credential was issued. 0 if an earlier release wrote the record."""
 
     def has_permissions_of(self, other: User) -> bool:
         return (self.role, self.stacks) == (other.role, other.stacks)

@@ -25,7 +25,7 @@ from swarmbus.kit.model.status.legacy_text import FINAL_PREFIX, parse_finding_ta
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
-ISSUE_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume")
+ISSUE_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume", "credential")
 SAFE_MODE_ID: Final = "safe-mode"
 """The ID of the issue that a manager reports while it is in safe mode. In that mode, it reports no other issues."""
 
