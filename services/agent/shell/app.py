@@ -18,6 +18,7 @@ from swarmbus.agent.shell.collector import DiskCollector
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
+from swarmbus.agent.shell.downtime import DowntimeRecorder
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.firewall import TaskFirewall
 from swarmbus.agent.shell.foreign_writers import ForeignWriterDetector
@@ -51,7 +52,13 @@ from swarmbus.kit.model.networking.subnets import build_subnet_report
 from swarmbus.kit.model.objects import NodeDescription
 from swarmbus.kit.model.security.host_volumes import build_host_volume_report
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
-from swarmbus.kit.model.typed_data.node_reports import HAS_FULL_DISK, HOST_FIREWALL, HOST_SUBNETS, HOST_VOLUMES
+from swarmbus.kit.model.typed_data.node_reports import (
+    HAS_FULL_DISK,
+    HOST_FIREWALL,
+    HOST_SUBNETS,
+    HOST_VOLUMES,
+    LAST_DOWNTIME,
+)
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.host.local_address import own_address
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
@@ -87,6 +94,7 @@ class AgentApp(DeferredReadinessMixin):
         self._drivers = TaskDriverRegistry(self._build_driver_context(), create_driver)
         self._database = TaskDatabase(settings.state_dir / "worker")
         self._records = HostRecords(settings.state_dir / "worker")
+        self._downtime = DowntimeRecorder(settings.state_dir / "worker", runtime.clock, self._records)
         self._volumes = ClusterVolumeMounter(
             clock=runtime.clock,
             owner=self._owner,
@@ -228,6 +236,7 @@ class AgentApp(DeferredReadinessMixin):
             has_firewall=not self._firewall.problem,
         )
         description = HAS_FULL_DISK.add(description, bool(self._disks.full_paths))
+        description = LAST_DOWNTIME.add(description, self._downtime.last)
         description = HOST_FIREWALL.add(description, self._host_firewall.report)
         description = HOST_SUBNETS.add(description, build_subnet_report(host_facts.routes))
         return HOST_VOLUMES.add(description, build_host_volume_report(host_volumes, mounted))
@@ -260,6 +269,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("disks", self._disks.run()),
             self._owner.spawn("storage", self._storage.run()),
             self._owner.spawn("collector", self._collector.run()),
+            self._owner.spawn("downtime", self._downtime.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),

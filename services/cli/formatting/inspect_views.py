@@ -10,9 +10,11 @@ from swarmbus.kit.model.cluster_specs import OrchestrationConfig, SchedulingConf
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, Service, TokenLimits
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
+from swarmbus.kit.model.status.downtime import format_downtime
 from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.syntax.time_format import format_duration, format_timestamp
+from swarmbus.kit.model.typed_data.node_reports import LAST_DOWNTIME
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.scaling_text import list_autoscale_fields
 
@@ -153,6 +155,7 @@ def format_node_details(node: Node) -> list[str]:
             ("Desired role", node.spec.desired_role.value if node.spec.desired_role is not node.role else ""),
             ("State", format_node_state(node)),
             ("Message", format_status_message(node.status.message)),
+            ("Last downtime", format_downtime(LAST_DOWNTIME.read(node))),
             ("Availability", node.spec.availability.value.capitalize()),
             ("Address", node.status.addr),
             ("Manager", manager),

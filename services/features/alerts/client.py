@@ -28,7 +28,7 @@ from swarmbus.features.alerts.records import (
     redact_address,
 )
 from swarmbus.kit.deprecation import old_names
-from swarmbus.kit.errors import AlreadyExists, NotFound, Problem, SwarmError, reject
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, SwarmError, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.model.specs import Annotations, SecretSpec
@@ -56,8 +56,8 @@ class Alerts:
     ) -> Alert:
         """Create an alert that sends issues to an ``https`` or ``mailto:`` address, which is stored as a secret.
 
-        ``payload_format`` defaults to the format that the address implies, or JSON. Raises InvalidArgument or
-        AlreadyExists.
+        ``payload_format`` defaults to the format that the address implies, or JSON. With ``HEARTBEAT``, the leader
+        instead requests the address every minute. Raises InvalidArgument or AlreadyExists.
 
         >>> alert = await swarm.alerts.create("ops", "https://hooks.slack.com/services/…")  # doctest: +SKIP
         """
@@ -102,7 +102,13 @@ class Alerts:
 
         Raises NotFound, or FailedPrecondition with the reason if delivery fails.
         """
-        return (await self._connection.call(TRY, TryAlertRequest(name=name))).answer
+        try:
+            return (await self._connection.call(TRY, TryAlertRequest(name=name))).answer
+        except NotFound:
+            alert = await self.get(name)
+            raise FailedPrecondition(
+                f"the leader runs an earlier version, which ignores {alert.format} alerts: upgrade every manager"
+            ) from None
 
     async def remove(self, name: str) -> Resource:
         """Remove an alert and return its resource. Raises NotFound."""
@@ -152,6 +158,9 @@ def _validate_alert(alert: Alert, address: str) -> Iterable[Problem]:
     elif alert.format is AlertFormat.TELEGRAM and not _is_telegram_chat_address(address):
         hint = "use https://api.telegram.org/botTOKEN/sendMessage?chat_id=CHAT"
         yield Problem(path="to", reason="is not the address of a Telegram chat", hint=hint)
+    if alert.format is AlertFormat.HEARTBEAT and (alert.kinds or alert.stacks or alert.wait_s != WAIT_S):
+        hint = "remove the kinds, stacks, and delay, or choose another format"
+        yield Problem(path="format", reason="sends no issues, so it cannot filter them", value=alert.format, hint=hint)
     for kind in alert.kinds:
         if kind not in ISSUE_KINDS:
             yield Problem(path="kinds", reason="is not a kind of issue", value=kind, hint=", ".join(ISSUE_KINDS))

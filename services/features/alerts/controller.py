@@ -11,7 +11,8 @@ import asyncio
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
 from swarmbus.features.alerts.config import PROCESS_NAME
 from swarmbus.features.alerts.core.destinations import find_alert, find_destination
-from swarmbus.features.alerts.messages import DESTINATION, SEND_TEST, TRY, TryAlertReply, TryAlertRequest
+from swarmbus.features.alerts.core.notices import list_notices
+from swarmbus.features.alerts.messages import DESTINATION, NOTICES, SEND_TEST, TRY, TryAlertReply, TryAlertRequest
 from swarmbus.features.alerts.records import ALERT_KIND
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer, send_on_change
@@ -29,6 +30,7 @@ class AlertsController(Controller):
         self._resources_changed = asyncio.Event()
         dependencies.replica.add_listener(self._on_store_changes)
         requests.read(DESTINATION, lambda request: find_destination(requests.state, request.ref))
+        requests.read(NOTICES, lambda _: list_notices(requests.state, requests.runtime.clock.wall()))
         requests.table.on_call(TRY, self._forward_test_alert)
 
     def _on_store_changes(self, batch: ChangeBatch) -> None:

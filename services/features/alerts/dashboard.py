@@ -6,7 +6,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from swarmbus.features.alerts.records import WAIT_S
+from swarmbus.features.alerts.records import WAIT_S, AlertFormat
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.spec.json import read_object_strictly
 from swarmbus.web.shell.context import HandlerContext, empty_response, json_response, read_json_body
@@ -25,6 +25,7 @@ class AlertHandlers:
                 {
                     "name": each.name,
                     "to": each.to,
+                    "format": each.format.value,
                     "wait": each.wait_s,
                     "told": len(each.notified),
                     "problem": each.problem,
@@ -37,7 +38,8 @@ class AlertHandlers:
         """Create an alert and send a test notification."""
         with read_object_strictly(await read_json_body(request)) as body:
             name, to, wait_s = body.get_str("name"), body.get_str("to"), body.get_float("wait", WAIT_S)
-        await self._context.client.alerts.create(name, to, wait_s=wait_s)
+            payload_format = AlertFormat.HEARTBEAT if body.get_bool("heartbeat") else None
+        await self._context.client.alerts.create(name, to, payload_format=payload_format, wait_s=wait_s)
         return json_response({"answer": await self._context.client.alerts.test(name)}, status=201)
 
     async def send_test_notification(self, request: web.Request) -> web.StreamResponse:

@@ -7,8 +7,9 @@ with each alert's destination.
 from __future__ import annotations
 
 from swarmbus.kit.messages.control import GetRequest
-from swarmbus.kit.messages.method import MANAGERS, Call, Owner, declare_leader_call
+from swarmbus.kit.messages.method import MANAGERS, Call, Empty, Owner, declare_leader_call
 from swarmbus.kit.model.cluster_specs import MailConfig
+from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.value import Value
 
 
@@ -34,7 +35,14 @@ class AlertDestination(Value, frozen=True, kw_only=True):
     password: str
 
 
+class AlertNotices(Value, frozen=True, kw_only=True):
+    """The recent problems that were over before the leader could detect them, by the name of the alert."""
+
+    by_alert: dict[str, tuple[Issue, ...]] = {}
+
+
 TRY = declare_leader_call("alert.try", TryAlertRequest, TryAlertReply, Owner.DISPATCHER, MANAGERS, timeout_s=20.0)
 SEND_TEST = Call(name="alert.send_test", request=TryAlertRequest, reply=TryAlertReply, owner=Owner.FEATURE)
+NOTICES = Call(name="alert.notices", request=Empty, reply=AlertNotices, owner=Owner.DISPATCHER)
 DESTINATION = Call(name="alert.destination", request=GetRequest, reply=AlertDestination, owner=Owner.DISPATCHER)
 """This method has no roles, so that no gateway forwards it, because the reply contains secrets."""

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from swarmbus.features.alerts.messages import DESTINATION, SEND_TEST, TRY
+from swarmbus.features.alerts.messages import DESTINATION, NOTICES, SEND_TEST, TRY
 from swarmbus.kit.messages.methods_part import FeatureMethod, MethodsPart
 from swarmbus.kit.model.security.users import UserRole
 
 PART = MethodsPart(
     methods=(
         FeatureMethod(call=TRY, role=UserRole.ADMIN),
-        # Only the processes of one node call these two, so they have no role.
+        # Only the processes of one node call these, so they have no role.
         FeatureMethod(call=SEND_TEST),
         FeatureMethod(call=DESTINATION),
+        FeatureMethod(call=NOTICES),
     )
 )

@@ -34,6 +34,8 @@ ADDRESS_OF: Final = "swarmbus.alert"
 MAIL: Final = "mailto:"
 _DISCORD_PATH = re.compile(r"/api(/v\d+)?/webhooks/\d+/[^/]+(/slack)?/?")
 _TELEGRAM_PATH = re.compile(r"/bot\d+(:|%3A)[^/]+/sendMessage/?", re.IGNORECASE)
+_HEALTHCHECKS_PATH = re.compile(r"/[0-9a-f-]{36}|/[\w-]{22}/[\w-]+")
+"""A check's UUID, or a ping key and a slug. With a suffix such as ``/fail``, a request doesn't report success."""
 _TEAMS_DOMAINS = (".webhook.office.com", ".logic.azure.com", ".logic.azure.us", ".api.powerplatform.com")
 _PREFIX = "alert:"
 """Prefix of an alert's resource name, because resources of all kinds share one namespace."""
@@ -61,6 +63,8 @@ class AlertFormat(StrEnum):
     """An Adaptive Card, for a Microsoft Teams workflow."""
     TELEGRAM = "telegram"
     """The ``sendMessage`` method of Telegram's Bot API. The address has the ``chat_id`` in its query."""
+    HEARTBEAT = "heartbeat"
+    """No notifications, but a GET request at least once a minute, for a monitor that reports when they stop."""
 
 
 @old_names(told="notified")
@@ -81,6 +85,8 @@ class Alert(Value, frozen=True, kw_only=True):
     """The reason that the last delivery failed. Empty if it succeeded."""
     failing_since: float = 0.0
     """The time when deliveries started to fail, in seconds since the epoch."""
+    announced: tuple[str, ...] = ()
+    """The IDs of the recent notices that the receiver has been sent."""
 
 
 def is_valid_alert_name(name: str) -> bool:
@@ -154,6 +160,9 @@ def detect_receiver_format(address: str) -> AlertFormat | None:
         return AlertFormat.TEAMS
     if host == "api.telegram.org" or _TELEGRAM_PATH.fullmatch(path):
         return AlertFormat.TELEGRAM
+    is_uptime_kuma = "/api/push/" in path and "status=up" in url.query.split("&")
+    if is_uptime_kuma or (host == "hc-ping.com" and _HEALTHCHECKS_PATH.fullmatch(path)):
+        return AlertFormat.HEARTBEAT
     if host == "ntfy.sh":
         return AlertFormat.NTFY
     return AlertFormat.ALERTMANAGER_API if path.endswith("/api/v2/alerts") else None

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from msgspec.structs import replace
 
 from swarmbus.features.alerts.messages import DESTINATION
 from swarmbus.features.alerts.records import AlertFormat
@@ -23,6 +24,7 @@ from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import NotFound, Unimplemented
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.model.objects import Cluster
+from swarmbus.kit.model.security.users import UserRole, decode_user, encode_user_resource
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.store.replica import StoreReplica
 from tests.shell.supervisor.test_fork_server_children import memory_contains
@@ -41,6 +43,11 @@ def hook() -> Iterator[tuple[int, list[str]]]:
     class Hook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["text"])
+            self.send_response(200)
+            self.end_headers()
+
+        def do_GET(self) -> None:
+            received.append(self.path)
             self.send_response(200)
             self.end_headers()
 
@@ -194,3 +201,35 @@ def test_alerts_process_keeps_its_command_line_from_earlier_releases(tmp_path: P
             client.alerts.test("ops")
         command = Path(f"/proc/{node.status().pid_of('alerts')}/cmdline").read_text()
         assert command.replace("\0", " ").split()[-3:] == ["-P", "-m", "swarmbus.alerts"]
+
+
+def test_only_server_sends_heartbeats_and_reports_its_downtime(tmp_path: Path) -> None:
+    with hook() as (port, received), hook() as (monitor, beats), Swarm(tmp_path, timers=SHORT_ALERT_CHECK) as swarm:
+        node = swarm.start("m1")
+        node.swarmctl("alert", "create", "ops", "--to", f"http://127.0.0.1:{port}/")
+        node.swarmctl("alert", "create", "alive", "--format", "heartbeat", "--to", f"http://127.0.0.1:{monitor}/a?b=")
+        assert set(beats) == {"/a?b="}
+        node.kill()
+        record = node.state_dir / "worker" / "last-seen.json"
+        record.write_text(json.dumps(json.loads(record.read_text()) | {"seen_at": int(CLOCK.wall()) - 3 * 3600}))
+        beats.clear()
+        node.start()
+        wait_until(lambda: beats and received, "a heartbeat and a notification")
+        assert ["node m1 was off for 3 hours" in each for each in received] == [True]
+        node.wait_log("node was off")
+        assert "3 hours, from" in node.swarmctl("node", "inspect", "m1")
+        assert "was off for 3 hours" in node.swarmctl("why", "m1")
+        assert "was off" not in node.swarmctl("why")
+
+
+def test_renewal_resolves_issue_of_expiring_credential(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm, (node := swarm.start("m1")).client() as client:
+        client.users.create("ci", UserRole.OPERATOR, ttl_s=3600)
+        user = decode_user(client.resources.get("user:ci"))
+        aged = replace(user, issued_at=user.issued_at - 90 * 86400, used_at=user.issued_at - 80 * 86400)
+        client.resources.update("user:ci", lambda _: encode_user_resource(aged))
+        (issue,) = (each for each in client.issues.list() if each.kind == "credential")
+        renew, remove = (each.argv[1:] for each in issue.commands)
+        node.swarmctl(*renew[:-1], str(tmp_path / "ci.credential"))
+        assert "credential" not in node.swarmctl("why")
+        node.swarmctl(*remove)

@@ -18,9 +18,10 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.alerts.core.destinations import find_destination
+from swarmbus.features.alerts.core.notices import list_notices
 from swarmbus.features.alerts.core.notifications import AlertNotification
 from swarmbus.features.alerts.core.proxies import ProxySettings
-from swarmbus.features.alerts.messages import DESTINATION, AlertDestination
+from swarmbus.features.alerts.messages import DESTINATION, NOTICES, AlertDestination, AlertNotices
 from swarmbus.features.alerts.records import AlertFormat
 from swarmbus.features.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.features.alerts.shell.alert_sender import AlertSender
@@ -31,6 +32,7 @@ from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.messages.control import GetRequest
+from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.status.issues import Issue
@@ -83,6 +85,9 @@ class Swarm:
         await self._fresh()
         return find_destination(self.server.state, request.ref)
 
+    async def list_notices(self, context: Context, request: Empty) -> AlertNotices:
+        return list_notices(self.server.state, self.clock.wall())
+
     async def pass_time(self, seconds: int) -> None:
         """Check for alerts every ten seconds, and wait for the deliveries."""
         for _ in range(0, seconds, 10):
@@ -100,6 +105,7 @@ async def alert_cluster() -> AsyncIterator[Swarm]:
         swarm = Swarm(server, client, SharedConnection(make_local_dialer(own, "/run/dispatcher.sock")), tasks)
         table = Table(trusted=True)
         table.on_call(DESTINATION, swarm.get_destination)
+        table.on_call(NOTICES, swarm.list_notices)
         await bus.listen_local("/run/dispatcher.sock", table)
         yield swarm
     await own.close()

@@ -19,6 +19,7 @@ class ReceivedRequest(NamedTuple):
     headers: dict[str, str]
     """Keyed by lowercase name."""
     body: bytes
+    method: str
 
 
 class HttpReceiver:
@@ -43,8 +44,8 @@ class HttpReceiver:
                 name.lower(): value.strip()
                 for name, _, value in (connection.partition(":") for connection in head[1:-2])
             }
-            body = await reader.readexactly(int(headers["content-length"]))
-            self.requests.append(ReceivedRequest(head[0].split()[1], headers, body))
+            body = await reader.readexactly(int(headers.get("content-length", 0)))
+            self.requests.append(ReceivedRequest(head[0].split()[1], headers, body, head[0].split()[0]))
             if self.is_silent:
                 await reader.read()
             else:

@@ -34,6 +34,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.diagnosis import STACK_PREFIX, WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Node, Service, Task, get_stack_name
+from swarmbus.kit.model.status.downtime import describe_return, find_recent_downtime
 from swarmbus.kit.model.status.health_summary import BAD, should_task_run
 from swarmbus.kit.model.status.remedy import get_remedy
 from swarmbus.kit.state.tables import TABLE_OF
@@ -119,6 +120,8 @@ def why(context: IssueContext, ref: str) -> WhyReply:
             *explain_limited_ports(context, obj),
             *(note for part in load_parts(HealthPart) for note in part.describe_service(context, obj)),
         )
+    elif isinstance(obj, Node) and (downtime := find_recent_downtime(obj, now)):
+        notes = (describe_return(obj, downtime),)
     return replace(reply, findings=tuple(findings[:FINDINGS_MAX]), notes=notes, issues=issues)
 
 

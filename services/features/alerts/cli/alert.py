@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
+from contextlib import suppress
 
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.json_view import to_json
@@ -19,10 +20,15 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.status.issues import ISSUE_KINDS
 from swarmbus.kit.model.syntax.time_format import format_age, format_duration, format_time_ago
 from swarmbus.kit.runtime.text_files import read_input_line
+
+_FAULT_TOLERANT_MANAGERS = 3
 
 
 def _add_create_arguments(parser: CommandParser) -> None:
@@ -39,7 +45,8 @@ def _add_create_arguments(parser: CommandParser) -> None:
         metavar="FORMAT",
         choices=[each.value for each in AlertFormat if each is not AlertFormat.MAIL],
         help="payload format: slack (also Mattermost), discord, teams, telegram, ntfy, json, alertmanager "
-        "(Alertmanager's webhook format), or alertmanager-api (default: detected from the address, otherwise json)",
+        "(Alertmanager's webhook format), alertmanager-api, or heartbeat, which only requests the address every "
+        "minute, for a monitor such as Healthchecks or Uptime Kuma (default: detected from the address, otherwise json)",
     )
     add_repeatable_flag(
         parser,
@@ -75,10 +82,41 @@ async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
         wait_s=wait_s,
     )
     context.output.print_line(alert.name)
+    if alert.format is AlertFormat.HEARTBEAT:
+        await _send_first_heartbeat(context, alert)
+        return
     context.output.print_to_stderr(
         f"{alert.to} will be notified of issues that last longer than {format_duration(wait_s)}, in {alert.format} format. "
         f"To test delivery, run: swarmctl alert test {alert.name}"
     )
+    with suppress(SwarmError):  # The alert exists, so the command has succeeded.
+        await _suggest_heartbeat(context)
+
+
+async def _send_first_heartbeat(context: Context, alert: Alert) -> None:
+    """Test the alert, because a monitor may report no silence until it has received a request."""
+    try:
+        await context.client.alerts.test(alert.name)
+    except SwarmError as error:
+        text = f"warning: {error}\n  hint: the alert was created; to try again, run `swarmctl alert test {alert.name}`"
+    else:
+        text = (
+            f"{alert.to} accepted the first heartbeat, and gets one every minute while the cluster has a leader. "
+            "This alert sends no issues."
+        )
+    for line in text.splitlines():
+        context.output.print_to_stderr(replace_control_chars(line))
+
+
+async def _suggest_heartbeat(context: Context) -> None:
+    managers = await context.client.nodes.list(Filters(roles=(Role.MANAGER,)))
+    alerts = await context.client.alerts.list()
+    if len(managers) < _FAULT_TOLERANT_MANAGERS and all(each.format is not AlertFormat.HEARTBEAT for each in alerts):
+        context.output.print_to_stderr(
+            f"  hint: if {'the only' if len(managers) == 1 else 'either'} manager fails, no alert is sent; to detect "
+            "that, get a URL from a monitor such as Healthchecks or Uptime Kuma, and run "
+            "`swarmctl alert create NAME --format heartbeat --to URL`"
+        )
 
 
 async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
@@ -102,6 +140,8 @@ async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
 
 
 def _describe_filter(alert: Alert) -> str:
+    if alert.format is AlertFormat.HEARTBEAT:
+        return "cluster outage"
     stacks = f"stack {', '.join(alert.stacks)}" if alert.stacks else ""
     return "; ".join(filter(None, (", ".join(alert.kinds), stacks))) or "everything"
 
@@ -142,7 +182,7 @@ def _format_alert_details(alert: Alert, now: float) -> Iterator[str]:
             ("To", alert.to),
             ("Format", alert.format.value),
             ("For", _describe_filter(alert)),
-            ("After", format_duration(alert.wait_s)),
+            ("After", "" if alert.format is AlertFormat.HEARTBEAT else format_duration(alert.wait_s)),
             ("State", _format_delivery_status(alert, now).text),
             (
                 "Open",

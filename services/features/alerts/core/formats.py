@@ -89,7 +89,7 @@ def build_http_notification(
         case AlertFormat.ALERTMANAGER | AlertFormat.ALERTMANAGER_API:
             build = _build_alertmanager_webhook if kind is AlertFormat.ALERTMANAGER else _build_alertmanager_api_alerts
             return _build_json_notification(build(message, cluster_name, now))
-        case AlertFormat.JSON | AlertFormat.MAIL:
+        case AlertFormat.JSON | AlertFormat.MAIL | AlertFormat.HEARTBEAT:  # The last two never post a body.
             notification = format_text(message, cluster_name)
             return _build_json_notification(
                 {

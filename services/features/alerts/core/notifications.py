@@ -14,7 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -37,6 +37,8 @@ RETRY_S, RETRY_MAX_S = 30.0, 3600.0
 """Initial and maximum delay between attempts after a failed delivery."""
 REPEAT_S = 120.0
 """Interval for resending active issues to Alertmanager, which otherwise expires them."""
+HEARTBEAT_S = 45.0
+"""The first check after this time sends a heartbeat, so that a monitor with a period of a minute never misses one."""
 REPORTED_MAX = 500
 """Maximum number of unresolved issues that an alert records as reported.
 
@@ -120,6 +122,8 @@ class AlertNotification(Struct, frozen=True, kw_only=True):
     """The earlier reports of firing issues that have become more severe. Alertmanager treats them as separate alerts."""
     reported_causes: tuple[Issue, ...] = ()
     """The root causes of firing issues that were already reported. The text starts with them."""
+    announced: tuple[str, ...] = ()
+    """The alert's new ``announced``, if the notification contains a notice."""
     is_short: bool = False
     """Whether to omit all details, because the receiver rejected the full notification."""
 
@@ -141,7 +145,11 @@ class DeliveryState(Struct):
 
 
 def plan_next_notification(
-    alert: Alert, tracked_issues: Mapping[str, TrackedIssue], delivery: DeliveryState, now: float
+    alert: Alert,
+    tracked_issues: Mapping[str, TrackedIssue],
+    delivery: DeliveryState,
+    now: float,
+    notices: Sequence[Issue] = (),
 ) -> AlertNotification | None:
     """Return the notification to send to a receiver now, or None if nothing is due."""
     if now < delivery.next_at:
@@ -173,7 +181,21 @@ def plan_next_notification(
         superseded=tuple(reported[key] for key in firing if key in reported),
         reported_causes=tuple(issue for issue in unchanged if issue.key in causes),
     )
+    message = _add_notices(alert, message, notices)
     return None if message == AlertNotification() else message
+
+
+def _add_notices(alert: Alert, message: AlertNotification, notices: Sequence[Issue]) -> AlertNotification:
+    """Add the new notices. If a node was reported as down, its notice waits for the resolution of that issue."""
+    down = {issue.id for issue in alert.notified if issue.kind == "node"} - {issue.id for issue in message.over}
+    known = {each.id for each in notices}.intersection(alert.announced)
+    if not (due := [each for each in notices if each.id not in known and each.object_id not in down]):
+        return message
+    message = replace(message, announced=(*sorted(known), *(each.id for each in due)))
+    if alert.format is AlertFormat.ALERTMANAGER_API:
+        # Alertmanager doesn't forward an alert that never fired. It expires this one, which isn't repeated.
+        return replace(message, firing=(*message.firing, *due))
+    return replace(message, over=(*message.over, *due))
 
 
 def _get_sort_key(tracked: TrackedIssue) -> tuple[object, ...]:
@@ -209,10 +231,15 @@ def mark_alert_delivered(alert: Alert, message: AlertNotification) -> Alert:
     for issue in message.over:
         reported.pop(issue.key, None)
     reported |= {issue.key: replace(issue, last_log_lines="", commands=()) for issue in message.firing}
-    return replace(alert, notified=tuple(reported.values()), problem="", failing_since=0.0)
+    notified = tuple(issue for issue in reported.values() if issue.id not in message.announced)
+    return replace(
+        alert, notified=notified, announced=message.announced or alert.announced, problem="", failing_since=0.0
+    )
 
 
 def mark_alert_delivery_failed(alert: Alert, problem: str, now: float) -> Alert:
+    if alert.format is AlertFormat.HEARTBEAT and alert.problem.partition(": ")[0] == problem.partition(": ")[0]:
+        return alert  # A response with a request ID would otherwise cause a write every minute.
     return replace(alert, problem=problem, failing_since=alert.failing_since or now)
 
 

@@ -13,7 +13,7 @@ from urllib.parse import unquote, unquote_plus, urlsplit
 
 from msgspec.structs import replace
 
-from swarmbus.features.alerts.core.formats import TEST, build_http_notification
+from swarmbus.features.alerts.core.formats import TEST, HttpNotification, build_http_notification
 from swarmbus.features.alerts.core.notifications import AlertNotification
 from swarmbus.features.alerts.core.proxies import ProxySettings, select_proxy
 from swarmbus.features.alerts.core.text import format_text
@@ -31,6 +31,8 @@ CONTENT_STATUSES = frozenset({400, 403, 406, 413, 422, 431})
 """The HTTP statuses with which a receiver, or a firewall in front of it, rejects a message's size or content."""
 _TEAMS_ERROR = re.compile(rb"Teams endpoint returned HTTP error (\d{3})")
 """Matches the error that an Office 365 connector reports in the body of a response with status 200."""
+_IGNORED_HEARTBEAT = re.compile(rb'OK \((not found|rate limited)\)|\{\s*"ok"\s*:\s*false')
+"""Matches the bodies with which Healthchecks and Uptime Kuma reject a request, even with status 200."""
 SECRET_MIN = 4
 """Minimum length of a part of the receiver's URL that is redacted from the receiver's response.
 
@@ -62,7 +64,7 @@ class NotificationTransport:
             return await self._attempt_delivery(kind, to, message)
         except ContentRejected as rejection:
             # For a test notification, raise the error, so that the user sees that the receiver rejected the content.
-            if message is TEST:
+            if message is TEST or kind is AlertFormat.HEARTBEAT:
                 raise
             Log("alerts").warning("notification rejected, sending a short form", cause=str(rejection))
         short = replace(message, is_short=True)
@@ -73,7 +75,7 @@ class NotificationTransport:
             async with asyncio.timeout(self._attempt_s):
                 if kind is AlertFormat.MAIL:
                     return await self._send_email(to, message)
-                return await self._send_http_post(kind, to.address, message, to.cluster_name)
+                return await self._send_http_request(kind, to.address, message, to.cluster_name)
         except ProxyFailed as error:
             raise DeliveryFailed(str(error)) from None
         except TimeoutError:
@@ -89,17 +91,22 @@ class NotificationTransport:
         except ValueError:
             raise DeliveryFailed("cannot send the alert: the address is invalid") from None
 
-    async def _send_http_post(
+    async def _send_http_request(
         self, kind: AlertFormat, address: str, message: AlertNotification, cluster_name: str
     ) -> str:
-        post, url = build_http_notification(kind, message, cluster_name, self._clock.wall(), address), urlsplit(address)
+        url, is_heartbeat = urlsplit(address), kind is AlertFormat.HEARTBEAT
+        post = (
+            HttpNotification(body=b"")
+            if is_heartbeat
+            else build_http_notification(kind, message, cluster_name, self._clock.wall(), address)
+        )
         headers = dict(post.headers)
         if url.username is not None:
             headers["Authorization"] = format_basic_credentials(url)
         proxy = select_proxy(self._proxies, address)
         try:
             response = await send_request(
-                "POST",
+                "GET" if is_heartbeat else "POST",
                 url._replace(query="&".join(filter(None, (url.query, post.query)))).geturl(),
                 self._context() if url.scheme == "https" else None,
                 body=post.body,
@@ -119,6 +126,8 @@ class NotificationTransport:
             failure = ContentRejected if status in CONTENT_STATUSES else DeliveryFailed
             sender = "the alert receiver or the proxy" if proxy and url.scheme == "http" else "the alert receiver"
             raise failure(f"{sender} returned status {status}" + (f": {response_text}" if response_text else ""))
+        if is_heartbeat and _IGNORED_HEARTBEAT.match(response.body):
+            raise DeliveryFailed(f"the monitor ignored the request: {response_text}")
         if kind is AlertFormat.TEAMS and status == 202:
             return "202 (the workflow runs afterward and can still fail: check that the card appears in Teams)"
         return f"{status} {response_text}".strip()

@@ -17,9 +17,10 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.alerts.core import notifications
 from swarmbus.features.alerts.core.formats import TEST
-from swarmbus.features.alerts.messages import DESTINATION
+from swarmbus.features.alerts.messages import DESTINATION, NOTICES, AlertNotices
 from swarmbus.features.alerts.records import (
     Alert,
+    AlertFormat,
     address_secret_name,
     alert_resource_name,
     decode_alert,
@@ -30,8 +31,9 @@ from swarmbus.features.alerts.shell.failures import DeliveryFailed, PartlyDelive
 from swarmbus.kit.bus.reconnect import SharedConnection
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.control import GetRequest
+from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.extensions import ResourceSpec
-from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -63,6 +65,8 @@ class AlertSender:
         """The deliveries in progress, by alert name."""
         self._unsaved: dict[str, Alert] = {}
         """Delivery results that haven't been written to the store yet."""
+        self._heartbeats_due: dict[str, float] = {}
+        """By alert name, on the monotonic clock. Failures cause no backoff, which would look like an outage."""
         self._log = Log("alerts")
 
     async def check(self) -> None:
@@ -73,16 +77,38 @@ class AlertSender:
         for alert in [alert for name, alert in self._unsaved.items() if name not in busy]:
             await self._save_delivery_result(alert)
         alerts, issues = await self._client.alerts.list(), await self._client.issues.list()
+        notices = (await self._fetch_notices()).by_alert
+        self._heartbeats_due = {name: at for name, at in self._heartbeats_due.items() if at > self._clock.monotonic()}
         now = self._clock.wall()
         tracked_issues = self._tracker.update(issues, chain.from_iterable(alert.notified for alert in alerts), now)
         self._deliveries = {alert.name: self._get_delivery_state(alert) for alert in alerts}
         for alert in alerts:
             if alert.name in busy:
                 continue
-            message = notifications.plan_next_notification(alert, tracked_issues, self._deliveries[alert.name], now)
+            delivery = self._deliveries[alert.name]
+            if alert.format is AlertFormat.HEARTBEAT:
+                message = self._plan_heartbeat(alert, issues)
+            else:
+                own = notices.get(alert.name, ())
+                message = notifications.plan_next_notification(alert, tracked_issues, delivery, now, own)
             if message is not None:
-                work = self._deliver_and_record_result(alert, message, self._deliveries[alert.name])
+                work = self._deliver_and_record_result(alert, message, delivery)
                 self._busy[alert.name] = self._tasks.spawn(f"to {alert.name}", work)
+
+    def _plan_heartbeat(self, alert: Alert, issues: tuple[Issue, ...]) -> notifications.AlertNotification | None:
+        """Return an empty notification if a heartbeat is due. A leader in safe mode repairs nothing, so it sends none."""
+        if alert.name in self._heartbeats_due or any(issue.id == SAFE_MODE_ID for issue in issues):
+            return None
+        self._heartbeats_due[alert.name] = self._clock.monotonic() + notifications.HEARTBEAT_S
+        return notifications.AlertNotification()
+
+    async def _fetch_notices(self) -> AlertNotices:
+        """Return no notices after an error, which must not delay the open issues."""
+        try:
+            return await (await self._dispatcher.get_connection()).call(NOTICES, Empty())
+        except SwarmError as error:
+            self._log.debug("failed to list notices, will retry", cause=str(error))
+            return AlertNotices()
 
     async def wait_for_deliveries(self, timeout_s: float) -> None:
         """Wait for deliveries in progress to finish and be recorded, so that the next leader doesn't repeat them."""
@@ -134,7 +160,8 @@ class AlertSender:
             else:
                 delivery.record_success(self._clock.wall())
                 alert = notifications.mark_alert_delivered(alert, message)
-                self._log.info("alert sent", alert=alert.name, begun=len(message.firing), over=len(message.over))
+                if alert.format is not AlertFormat.HEARTBEAT or before.problem:
+                    self._log.info("alert sent", alert=alert.name, begun=len(message.firing), over=len(message.over))
             if alert != before:
                 with suppress(SwarmError):  # Ignore a failed write, because the next periodic check retries it.
                     await self._save_delivery_result(alert)
@@ -165,7 +192,13 @@ class AlertSender:
         """Store a delivery result if it changed. On SwarmError, the result is retained for a later attempt."""
 
         def record_result(stored: Alert) -> Alert:
-            updated = replace(stored, notified=alert.notified, problem=alert.problem, failing_since=alert.failing_since)
+            updated = replace(
+                stored,
+                notified=alert.notified,
+                announced=alert.announced,
+                problem=alert.problem,
+                failing_since=alert.failing_since,
+            )
             # Keep the stored alert if its settings differ from the ones used for the delivery. The alert was recreated
             # in the meantime, and its new receiver hasn't been notified.
             return updated if updated == alert else stored

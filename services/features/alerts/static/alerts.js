@@ -25,7 +25,7 @@ function alertRow(alert) {
   const confirmRemoval = () =>
     confirm(
       `Remove alert ${alert.name}?`,
-      `This stops notifications to ${alert.to}.`,
+      `This stops ${alert.format === "heartbeat" ? "heartbeats" : "notifications"} to ${alert.to}.`,
       "Remove",
       async () => {
         await request("DELETE", path);
@@ -33,9 +33,10 @@ function alertRow(alert) {
       },
       `Removed alert ${alert.name}`,
     );
+  const timing = alert.format === "heartbeat" ? "a heartbeat every minute" : `after ${formatDuration(alert.wait)}`;
   const statusInfo = alert.problem
     ? el("span", { class: "bad" }, `delivery failed: ${alert.problem}`)
-    : el("span", { class: "faint" }, `${alert.to}, after ${formatDuration(alert.wait)}`);
+    : el("span", { class: "faint" }, `${alert.to}, ${timing}`);
   return el(
     "li",
     { class: "row plainly" },
@@ -53,7 +54,8 @@ function alertRow(alert) {
 const createAlert = submitHandler(refresh, async ({ name, to, wait }) => {
   toast("Sending a test…");
   const address = to.includes("@") && !to.includes(":") ? `mailto:${to.trim()}` : to.trim();
-  await request("POST", "/ui/alerts", { name, to: address, wait: Number(wait) });
+  const timing = wait === "heartbeat" ? { heartbeat: true } : { wait: Number(wait) };
+  await request("POST", "/ui/alerts", { name, to: address, ...timing });
   toast(`Sent a test notification to ${name}`);
 });
 
@@ -72,6 +74,7 @@ const alertForm = () =>
         "select",
         { name: "wait" },
         [1, 5, 15, 60].map((minutes) => el("option", { value: minutes * 60 }, pluralize(minutes, "minute"))),
+        el("option", { value: "heartbeat" }, "Never: send heartbeats to a monitor"),
       ),
     ),
     el("button", { class: "first" }, "Add and send a test"),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
 
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
@@ -51,6 +53,18 @@ class HostVolumeReport(Value, frozen=True, kw_only=True):
     """In order of priority, because a long list is truncated when it is stored. The order isn't stored."""
     is_complete: bool = False
     """Whether the node has no other host volumes."""
+
+
+class Downtime(Value, frozen=True, kw_only=True):
+    """A period in which a node didn't run, in seconds since the epoch by its own clock. The default means none."""
+
+    since: Annotated[int, Meta(ge=0, le=1 << 36)] = 0
+    until: Annotated[int, Meta(ge=0, le=1 << 36)] = 0
+    has_rebooted: bool = False
+
+    @property
+    def duration_s(self) -> int:
+        return max(0, self.until - self.since)
 
 
 class BlockKind(StrEnum):

@@ -1,0 +1,56 @@
+"""Measures how long this node was off. The node does so itself, because a single server has no observer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from swarmbus.agent.shell.host_records import HostRecords
+from swarmbus.kit.model.status.downtime import format_downtime
+from swarmbus.kit.model.typed_data.report_types import Downtime
+from swarmbus.kit.runtime.clock import Clock
+from swarmbus.kit.runtime.log import Log
+
+DOWNTIME_MIN_S: Final = 60
+"""A shorter gap is an ordinary restart or upgrade."""
+RECORD_INTERVAL_S: Final = 10.0
+_RECORD_BYTES: Final = 256
+
+
+class _Record(msgspec.Struct):
+    seen_at: int
+    downtime: Downtime
+
+
+class DowntimeRecorder:
+    def __init__(self, directory: Path, clock: Clock, host: HostRecords) -> None:
+        self._file, self._clock = directory / "last-seen.json", clock
+        self.last = Downtime()
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            record, now = msgspec.json.decode(self._file.read_bytes(), type=_Record), int(clock.wall())
+            self.last = record.downtime
+            # After a downgrade, an agent ran without updating the record.
+            is_outdated = not host.has_rebooted and host.last_start_mtime > self._file.stat().st_mtime
+            if 0 < record.seen_at <= now - DOWNTIME_MIN_S and not is_outdated:
+                self.last = Downtime(since=record.seen_at, until=now, has_rebooted=host.has_rebooted)
+                Log("agent").info("node was off", downtime=format_downtime(self.last))
+
+    async def run(self) -> None:
+        try:
+            while True:
+                self.record_time()
+                await asyncio.sleep(RECORD_INTERVAL_S)
+        finally:
+            self.record_time()
+
+    def record_time(self) -> None:
+        """Overwrite the record in place, which works on a full disk and leaves no empty file after a power cut."""
+        data = msgspec.json.encode(_Record(int(self._clock.wall()), self.last)).ljust(_RECORD_BYTES)
+        with suppress(OSError), os.fdopen(os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(data)
+            file.truncate()
