@@ -95,15 +95,7 @@ class AgentApp(DeferredReadinessMixin):
         self._database = TaskDatabase(settings.state_dir / "worker")
         self._records = HostRecords(settings.state_dir / "worker")
         self._downtime = DowntimeRecorder(settings.state_dir / "worker", runtime.clock, self._records)
-        self._volumes = ClusterVolumeMounter(
-            clock=runtime.clock,
-            owner=self._owner,
-            programs=volume_drivers or VolumeDriverRegistry(settings.volume_drivers),
-            directory=settings.state_dir / "worker" / "cluster-volumes",
-            node_id=runtime.node.facts.node_id,
-            used=lambda: self.tasks.get_cluster_volumes_in_use(),  # noqa: PLW0108 - self.tasks is created below
-            secrets=lambda: self.tasks.secret_values_by_id(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
-        )
+        self._volumes = self._create_volume_mounter(volume_drivers or VolumeDriverRegistry(settings.volume_drivers))
         self._local_volumes = LocalVolumeTracker(
             clock=runtime.clock,
             owner=self._owner,
@@ -185,6 +177,17 @@ class AgentApp(DeferredReadinessMixin):
 
     def _find_task(self, task_id: TaskId) -> ManagedTask | None:
         return self.tasks.entries.get(task_id)
+
+    def _create_volume_mounter(self, programs: VolumeDriverRegistry) -> ClusterVolumeMounter:
+        return ClusterVolumeMounter(
+            clock=self._runtime.clock,
+            owner=self._owner,
+            programs=programs,
+            directory=self._settings.state_dir / "worker" / "cluster-volumes",
+            node_id=self._runtime.node.facts.node_id,
+            used=lambda: self.tasks.get_cluster_volumes_in_use(),  # noqa: PLW0108 - self.tasks is created later
+            secrets=lambda: self.tasks.secret_values_by_id(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
+        )
 
     def _create_copy_context(self) -> VolumeCopyContext:
         return VolumeCopyContext(
