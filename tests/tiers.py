@@ -61,6 +61,7 @@ CI_PATHS = (
     "process/cli/test_first_run.py",
     "process/cluster/test_leaving.py",
     "process/databases/",
+    "process/images/test_needed_images.py",
     "process/provisioning/test_installation_repair.py",
     "process/provisioning/test_python_copy.py",
     "process/provisioning/test_uninstall.py",

@@ -13,13 +13,15 @@ import hashlib
 import json
 import os.path
 import re
+import sys
 import tarfile
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
+from itertools import chain, islice
 from tempfile import TemporaryFile
 from typing import IO, Final
 
-from swarmbus.addons.images.store import DIGEST, BlobStore
+from swarmbus.addons.images.store import DIGEST, BlobStore, StoreFull
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
 from swarmbus.kit.runtime.files import read_chunks
@@ -29,27 +31,77 @@ _COMPRESSION_SUFFIXES: Final = {b"\x1f\x8b": "+gzip", b"\x28\xb5": "+zstd"}
 """Media type suffixes, keyed by the first bytes of a compressed layer."""
 _CONTENTS: Final = "manifest.json"
 _CONTENTS_BYTES_MAX: Final = 4 << 20
+UNPACKED_FACTOR: Final = 3
+"""Estimates the space for an image's unpacked files and a task's copy of them, as a multiple of its size."""
 MEMBERS_MAX: Final = 10_000
+_MANIFEST_ESTIMATE_BYTES: Final = 128 << 10
+_BLOCK_BYTES: Final = 4096
 _CONFIG_FILE_NAME: Final = re.compile(r"([0-9a-f]{64})(?:\.json)?$")
 _BLOB_PATH: Final = re.compile(r"blobs/sha256/([0-9a-f]{64})")
 """Matches a blob's path in archives from Docker Engine 25 and later, which name each file after its digest."""
 
 
-def load_archive(store: BlobStore, stream: IO[bytes], now: float) -> str:
-    """Store an image and return the digest of its manifest.
+def _print_warning(text: str) -> None:
+    print(text, file=sys.stderr)
 
-    Raises InvalidArgument if the stream isn't a valid image archive, and ResourceExhausted if the store is full.
+
+def load_archive(store: BlobStore, stream: IO[bytes], warn: Callable[[str], None] = _print_warning) -> str:
+    """Store and lease an image, and return the digest of its manifest.
+
+    Raises InvalidArgument if the stream isn't a valid image archive, and StoreFull. After StoreFull, a second attempt
+    can succeed, because older releases are deleted only once the size of the whole image is known.
     """
     store.open()
     digests: dict[str, str] = {}
+    deleted: list[str] = []
+    try:
+        config, layers = _store_members(store, stream, digests, deleted)
+        deleted += store.free_space_for_image(_MANIFEST_ESTIMATE_BYTES)
+        digest = _store_manifest(store, config, layers, is_new=True)
+        deleted += store.finish_upload(UNPACKED_FACTOR * sum(_describe_blob(store, x).size_bytes for x in set(layers)))
+    except BaseException:
+        for each in filter(None, digests.values()):  # The remains of this upload must not block the next one.
+            store.lease_blob(each, 0.0)
+        raise
+    finally:
+        if deleted:
+            warn(f"warning: to free disk space, a node deleted its copy of these older releases: {', '.join(deleted)}")
+    return digest
+
+
+def _measure_rest(store: BlobStore, first: tarfile.TarInfo, others: Iterator[tarfile.TarInfo]) -> int:
+    """Return the space that the rest of an archive needs. Reading stops once that can never fit."""
+    size = _MANIFEST_ESTIMATE_BYTES
+    for member in chain((first,), islice(others, MEMBERS_MAX)):
+        named = _BLOB_PATH.fullmatch(member.name)
+        if member.isfile() and member.name != _CONTENTS and not (named and store.find_blob_path(f"sha256:{named[1]}")):
+            size += max(member.size + _BLOCK_BYTES, store.blob_bytes_min)
+            if not store.can_ever_fit(size):
+                break
+    return size
+
+
+def _store_file(store: BlobStore, member: tarfile.TarInfo, file: IO[bytes]) -> str:
+    """Store a file unless an intact blob has the digest in its name, so that an unchanged layer needs no space."""
+    if (named := _BLOB_PATH.fullmatch(member.name)) and (path := store.lease_blob(f"sha256:{named[1]}")):
+        with suppress(FileNotFoundError), path.open("rb") as stored:
+            if hashlib.file_digest(stored, "sha256").hexdigest() == named[1]:
+                return path.name
+    return store.put(read_chunks(file), member.size)
+
+
+def _store_members(
+    store: BlobStore, stream: IO[bytes], digests: dict[str, str], deleted: list[str]
+) -> tuple[str, list[str]]:
+    """Store an archive's files, add them to ``digests``, and return the digests of the config and the layers."""
     contents = b""
     try:
         with tarfile.open(fileobj=stream, mode="r|*", tarinfo=LimitedTarInfo) as archive:
-            for count, member in enumerate(iter_members(archive)):
+            for count, member in enumerate(members := iter_members(archive)):
                 if count >= MEMBERS_MAX:
                     raise _invalid_archive_error(f"the image archive has more than {MEMBERS_MAX} files")
                 if member.issym() and DIGEST.fullmatch(member.linkname):
-                    digests[member.name] = member.linkname if store.find_blob_path(member.linkname) else ""
+                    digests[member.name] = member.linkname if store.lease_blob(member.linkname) else ""
                 elif member.issym():  # This link points to an identical layer that appeared earlier in the archive.
                     target = os.path.normpath(os.path.join(os.path.dirname(member.name), member.linkname))
                     digests[member.name] = digests.get(target, "")
@@ -59,7 +111,11 @@ def load_archive(store: BlobStore, stream: IO[bytes], now: float) -> str:
                     if member.name == _CONTENTS:
                         contents = file.read(_CONTENTS_BYTES_MAX)
                         continue
-                    digests[member.name] = store.put(read_chunks(file), member.size, since=now)
+                    try:
+                        digests[member.name] = _store_file(store, member, file)
+                    except StoreFull:
+                        deleted += store.free_space_for_image(_measure_rest(store, member, members))
+                        raise
     except tarfile.TarError as error:
         raise _invalid_archive_error(str(error)) from error
     try:
@@ -69,7 +125,7 @@ def load_archive(store: BlobStore, stream: IO[bytes], now: float) -> str:
         raise _invalid_archive_error(f"the {_CONTENTS} file does not describe an image in the archive") from error
     if len(parts) != 1:
         raise _invalid_archive_error(f"the archive has {len(parts)} images; save a single image by its tag")
-    return _store_manifest(store, *parts[0], since=now)
+    return parts[0]
 
 
 def read_layer_sizes(archive: IO[bytes]) -> dict[str, int]:
@@ -86,7 +142,7 @@ def read_layer_sizes(archive: IO[bytes]) -> dict[str, int]:
 
 
 def find_image(store: BlobStore, image_id: str) -> str:
-    """Return the digest of an image's manifest if the store has all of its blobs, or an empty string.
+    """Lease an image and return the digest of its manifest, or an empty string if the store lacks one of its blobs.
 
     Docker Engine's image ID is the digest of the image configuration, which lists the layers. With the containerd image
     store, the ID is a different digest, so the lookup finds nothing.
@@ -177,16 +233,16 @@ def _encode_tar_symlink(name: str, target: str) -> bytes:
     return link.tobuf()
 
 
-def _store_manifest(store: BlobStore, config: str, layers: list[str], since: float | None = None) -> str:
-    """Store an image's manifest. If ``since`` is given, reserve space for it as for the image's other blobs."""
+def _store_manifest(store: BlobStore, config: str, layers: list[str], *, is_new: bool = False) -> str:
+    """Store an image's manifest. If ``is_new`` is true, reserve space for it as for the image's other blobs."""
     if len(layers) > MEMBERS_MAX:
         raise _invalid_archive_error(f"the image has more than {MEMBERS_MAX} layers")
     encoded = encode_manifest(_describe_blob(store, config), (_describe_blob(store, layer) for layer in layers))
-    return store.put([encoded]) if since is None else store.put([encoded], len(encoded), since=since)
+    return store.put([encoded], len(encoded) if is_new else None)
 
 
 def _describe_blob(store: BlobStore, digest: str) -> BlobDescriptor:
-    path = store.find_blob_path(digest) if DIGEST.fullmatch(digest) else None
+    path = store.lease_blob(digest) if DIGEST.fullmatch(digest) else None
     if path is None:
         raise _invalid_archive_error("a layer or the image configuration is missing from the archive")
     with path.open("rb") as file:

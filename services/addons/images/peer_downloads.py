@@ -157,7 +157,7 @@ class PeerBlobDownloader:
         return download
 
     def download_image(self, digest: str) -> None:
-        """Download all blobs of the image with this manifest digest. Raises SwarmError on failure."""
+        """Download and lease all blobs of the image with this manifest digest. Raises SwarmError on failure."""
         manifest = json.loads(self._ensure_blob(digest).read_bytes())
         parts = dict.fromkeys(part["digest"] for part in (manifest["config"], *manifest["layers"]))
         with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:
@@ -168,12 +168,12 @@ class PeerBlobDownloader:
     def _ensure_blob(self, digest: str) -> Path:
         if not DIGEST.fullmatch(digest):
             raise InvalidArgument.at("image", "must reference each blob by its digest", digest)
-        path = self.store.find_blob_path(digest)
+        path = self.store.lease_blob(digest)
         if path is None:
             self.get_or_start(digest).wait(whole=True)
-            path = self.store.find_blob_path(digest)
+            path = self.store.lease_blob(digest)
         if path is None:
-            raise ResourceExhausted(f"image blob {digest} was just evicted to free disk space")
+            raise ResourceExhausted(f"image blob {digest} was just deleted to free disk space")
         return path
 
     def _download_and_store_blob(self, digest: str, download: BlobDownload) -> None:
@@ -235,7 +235,7 @@ class PeerBlobDownloader:
                 return response.status == 503
             size = int(content_range[2])
             if download.size is None:
-                self.store.reserve_space(download.path, size)
+                self.store.reserve_space(download.path, size, digest)
                 download.update_progress(size=size)
             elif size != download.size:
                 return False

@@ -26,8 +26,9 @@ from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from swarmbus.addons.images.peer_downloads import FAILED_ATTEMPTS_HEADER, BlobDownload, PeerBlobDownloader
+from swarmbus.addons.images.space_requests import AgentSocket
 from swarmbus.addons.images.stack_store import StackBlobStore, open_directory, read_configured_limit
-from swarmbus.addons.images.store import DIGEST, BlobStore, StoreFull
+from swarmbus.addons.images.store import DIGEST, BlobStore, RequestSpace, StoreFull, request_nothing
 from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.model.syntax.image_names import decode_stack_name
@@ -76,7 +77,8 @@ FindRepository = Callable[[str], PeerBlobDownloader]
 class StackRepositories:
     """Maps each repository to the blobs of the stack that its name starts with."""
 
-    def __init__(self, root: Path, others: int, clock: Clock) -> None:
+    def __init__(self, root: Path, others: int, clock: Clock, request_space: RequestSpace = request_nothing) -> None:
+        self._request_space = request_space
         self._root = root
         self._others = others
         self._clock = clock
@@ -87,7 +89,9 @@ class StackRepositories:
         component = repository.partition("/")[0]
         if not (stack := decode_stack_name(component)):
             raise NotFound("the name of a stack's image must start with the stack")
-        store = StackBlobStore(self._root, stack, limit_bytes=read_configured_limit())
+        store = StackBlobStore(
+            self._root, stack, limit_bytes=read_configured_limit(), request_space=self._request_space
+        )
         with self._lock:
             return self._in_use.setdefault(
                 stack, PeerBlobDownloader(store, self._others, self._clock, Random(), component)
@@ -153,7 +157,7 @@ def serve(store: BlobStore, clock: Clock, *, engines: int, nodes: int, others: i
     if can_switch_users():
         for path in (store.directory, *store.directory.iterdir()):
             os.chown(path, USER, USER)
-    store = BlobStore(drop_privileges(store.directory), store.share)
+    store = BlobStore(drop_privileges(store.directory), store.request_space)
     downloads = PeerBlobDownloader(store, others, clock, Random())
     _serve_forever(lambda _: downloads, clock, engines=engines, nodes=nodes)
 
@@ -161,7 +165,9 @@ def serve(store: BlobStore, clock: Clock, *, engines: int, nodes: int, others: i
 def serve_stacks(root: Path, clock: Clock, *, engines: int, nodes: int) -> None:
     """Run a node's registry for the images of stacks, like ``serve``."""
     open_directory(root)
-    _serve_forever(StackRepositories(drop_privileges(root), PEERS_PORT, clock), clock, engines=engines, nodes=nodes)
+    agent = AgentSocket(root.parent)
+    repositories = StackRepositories(drop_privileges(root), PEERS_PORT, clock, agent.request_space)
+    _serve_forever(repositories, clock, engines=engines, nodes=nodes)
 
 
 def _serve_forever(find_repository: FindRepository, clock: Clock, *, engines: int, nodes: int) -> None:
@@ -277,10 +283,13 @@ class _RegistryRequestHandler(RangeRequestHandler):
     def _read_chunks(self, digest: str, content: ServableBlob, start: int, end: int) -> Iterator[bytes]:
         if content.source is not None:
             yield from content.source.stream_range(start, end)
+            if end == content.size and not self.server.for_nodes:
+                with suppress(SwarmError):  # The agent checks for its copy as soon as the connection closes.
+                    content.source.wait(whole=True)
             return
         path = self._downloads.store.find_blob_path(digest)
         if path is None:
-            raise Unavailable(f"image blob {digest} was just evicted to free disk space")
+            raise Unavailable(f"image blob {digest} was just deleted to free disk space")
         found, is_whole = hashlib.sha256(), start == 0 and end == content.size
         with path.open("rb") as file:
             file.seek(start)

@@ -14,6 +14,7 @@ from typing import IO, Final, assert_never
 from swarmbus.addons.images.archive import find_image, load_archive
 from swarmbus.addons.images.peer_downloads import PeerBlobDownloader
 from swarmbus.addons.images.server import MANIFEST_BYTES_MAX
+from swarmbus.addons.images.space_requests import AgentSocket
 from swarmbus.addons.images.stack_store import StackBlobStore, locate_store, read_configured_limit
 from swarmbus.addons.images.store import ABANDONED_AFTER_S, DIGEST
 from swarmbus.kit.errors import InvalidArgument, NotFound
@@ -36,7 +37,14 @@ def run_store_operation(operation: str, stack: str, digest: str, shared_with: st
     signal.alarm(TIMEOUT_S)
     if resource.getrlimit(resource.RLIMIT_DATA)[1] == resource.RLIM_INFINITY:
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    store = StackBlobStore(locate_store(), stack, shared_with=shared_with, limit_bytes=read_configured_limit())
+    root = locate_store()
+    store = StackBlobStore(
+        root,
+        stack,
+        shared_with=shared_with,
+        limit_bytes=read_configured_limit(),
+        request_space=AgentSocket(root.parent).request_space,
+    )
     return apply_operation(store, StoreOperation(operation), digest, sys.stdin.buffer, clock)
 
 
@@ -55,12 +63,10 @@ def apply_operation(
         case StoreOperation.HELD:
             lines = [find_image(store, digest), *store.list_digests()]
         case StoreOperation.TAKE:
-            lines = [load_archive(store, archive, clock.wall())]
+            lines = [load_archive(store, archive)]
         case StoreOperation.FETCH:
             PeerBlobDownloader(store, PEERS_PORT, clock, Random(), store.directory.name).download_image(digest)
             lines = [digest]
         case _:
             assert_never(operation)
-    if lines[0]:
-        store.mark_as_uploaded()
     return "".join(f"{line}\n" for line in lines).encode()

@@ -5,21 +5,27 @@
 Invariants:
 
 - A file that is named after a digest has the matching content.
-- The store uses at most its share of the disk, and evicts the least recently used blobs first.
+- A writer never deletes an intact blob. It requests space from the agent, and fails if there is still too little.
+- An upload leases its blobs, so that the agent retains them until the leader lists the image. A lease is a modification
+  time in the future, which needs no disk space and survives a restart.
 """
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import hashlib
 import itertools
 import os
 import re
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
+from swarmbus.addons.images.space_requests import AgentSocket, SpaceLimit, SpaceRequest
 from swarmbus.kit.errors import ResourceExhausted
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, sync_directory
@@ -27,14 +33,16 @@ from swarmbus.kit.runtime.files import make_directory, sync_directory
 DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 RELATIVE_PATH: Final = "../../../volumes/images"
 """Path of the store, relative to the working directory of a task of the ``images`` service."""
-SHARE: Final = 0.5
-"""The store's maximum size, as a fraction of the disk space that would be free without it."""
+RESERVED_SHARE: Final = 0.05
+RESERVED_BYTES_MAX: Final = 256 << 20
+"""Images leave this fraction of the disk free for the node's state, up to this size."""
+STACK_BLOB_BYTES_MIN: Final = 128 << 10
+"""Smaller blobs count as this size toward a stack's limit, which limits the number of files."""
+LEASE_S: Final = 3600.0
 ABANDONED_AFTER_S: Final = 3600.0
 HELD_MAX: Final = 2000
 """Maximum number of digests that ``Store.list_digests`` returns."""
 _TEMP_PREFIX: Final = ".arriving-"
-_NOW: Final = float("inf")
-"""The last-used time assigned to a blob that is still being written, so that it is never evicted."""
 _NUMBERS: Final = itertools.count()
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -43,12 +51,32 @@ class StoreFull(ResourceExhausted):
     """The node's disk, or the image store's share of it, has no space for another blob."""
 
 
+RequestSpace = Callable[[SpaceRequest], list[str]]
+
+
+class Shortfall(NamedTuple):
+    """A limit that new blobs would exceed."""
+
+    limit: SpaceLimit
+    missing_bytes: int
+    capacity_bytes: int
+    explanation: str
+
+
+def request_nothing(_: SpaceRequest) -> list[str]:
+    return []
+
+
 class BlobStore:
     """The blob store of one node."""
 
-    def __init__(self, directory: Path, share: float = SHARE) -> None:
+    blob_bytes_min = 0
+
+    def __init__(self, directory: Path, request_space: RequestSpace = request_nothing) -> None:
         self.directory = directory
-        self.share = share
+        self.request_space = request_space
+        self._root = directory
+        self._own_stacks: tuple[str, ...] = ()
 
     def open(self) -> None:
         """Create the directory. The node's user owns it, even if root pushes the first image."""
@@ -72,13 +100,17 @@ class BlobStore:
                     leftover.unlink()
 
     def find_blob_path(self, digest: str) -> Path | None:
-        """Return the path of a blob and mark it as recently used, or return None if the store doesn't have it."""
         path = self.directory / digest
+        return path if path.exists() else None
+
+    def lease_blob(self, digest: str, duration_s: float = LEASE_S) -> Path | None:
+        """Protect a blob from deletion and return its path, or return None if the store doesn't have it."""
         try:
-            os.utime(path)
+            with lock_directory(self._root):
+                _set_lease(self.directory / digest, duration_s)
         except FileNotFoundError:
             return None
-        return path
+        return self.directory / digest
 
     def remove_corrupt_blob(self, damaged: Path) -> None:
         """Remove a blob that doesn't match its digest, so that it is downloaded again from a node with an intact copy."""
@@ -86,7 +118,7 @@ class BlobStore:
         damaged.unlink(missing_ok=True)
 
     def list_digests(self) -> list[str]:
-        """Return the digests of the stored blobs, most recently used first."""
+        """Return the digests of the stored blobs, newest first."""
         newest = sorted(self.list_file_sizes(), key=lambda each: each[0], reverse=True)
         return [path.name for _, _, path in newest if DIGEST.fullmatch(path.name)][:HELD_MAX]
 
@@ -104,70 +136,129 @@ class BlobStore:
         """Rename a complete, verified file to its digest."""
         with temp_file.open("rb") as file:
             os.fsync(file.fileno())
-        temp_file.replace(self.directory / digest)
+        with lock_directory(self._root):
+            temp_file.replace(self.directory / digest)
         sync_directory(self.directory)
 
-    def put(self, chunks: Iterable[bytes], size: int | None = None, *, since: float = _NOW) -> str:
-        """Store a blob and return its digest. If ``size`` is given, call ``reserve_space`` first."""
+    def put(self, chunks: Iterable[bytes], size: int | None = None) -> str:
+        """Store and lease a blob, and return its digest. If ``size`` is given, call ``reserve_space`` first."""
         temp_file, content = self.create_temp_file(), hashlib.sha256()
         try:
             if size is not None:
-                self.reserve_space(temp_file, size, since=since)
+                self.reserve_space(temp_file, size)
             with temp_file.open("r+b") as file:
                 for chunk in chunks:
                     content.update(chunk)
                     file.write(chunk)
                 file.truncate()
             digest = f"sha256:{content.hexdigest()}"
+            _set_lease(temp_file, LEASE_S)
             self.commit_blob(temp_file, digest)
+        except OSError as error:
+            if error.errno in FULL:  # Another writer has taken the space.
+                raise _build_full_error(size or 0, f"{error.strerror}; free disk space, and try again") from error
+            raise
         finally:
             temp_file.unlink(missing_ok=True)
         return digest
 
-    def reserve_space(self, temp_file: Path, size: int, *, since: float = _NOW) -> None:
-        """Evict blobs until ``size`` more bytes fit in ``temp_file``, except those used at or after ``since``.
+    def reserve_space(self, temp_file: Path, size: int, digest: str = "") -> None:
+        """Extend ``temp_file`` to ``size`` bytes. Raises StoreFull if they don't fit after the agent has freed space."""
+        for is_last_attempt in (False, True):
+            with lock_directory(self._root):
+                shortfall = next(self._find_shortfalls(max(size, self.blob_bytes_min), temp_file), None)
+                if shortfall is None:
+                    os.truncate(temp_file, size)
+                    return
+            if is_last_attempt:
+                raise _build_full_error(size, shortfall.explanation)
+            self._free_space(max(size, self.blob_bytes_min), SpaceRequest(blob=digest), temp_file)
 
-        Raises StoreFull if there isn't enough space. The Docker driver parses the start of that error's message.
-        """
-        self.remove_stale_temp_files()
-        entries = self.list_file_sizes()
-        used = sum(each[1] for each in entries)
-        disk = os.statvfs(self.directory)
-        limit = int((disk.f_bavail * disk.f_frsize + used) * self.share)
-        if not evict_least_recently_used(entries, size, limit, since):
-            raise StoreFull(
-                f"no room for {size / 1e6:.0f} MB more in {os.path.abspath(self.directory)}: images are limited "
-                f"to {limit / 1e6:.0f} MB, which is {self.share:.0%} of the available space"
+    def free_space_for_image(self, size: int) -> list[str]:
+        """Request space for the rest of an upload, and return the images of older releases that were deleted for it."""
+        return self._free_space(size, SpaceRequest(is_whole_image=True))
+
+    def finish_upload(self, unpacked_bytes: int) -> list[str]:
+        """Notify the agent, and request the space to unpack an image, like ``free_space_for_image``."""
+        missing = sum(each.missing_bytes for each in self._find_disk_shortfall(unpacked_bytes))
+        return self.request_space(SpaceRequest(missing_bytes=missing, own_stacks=self._own_stacks, is_whole_image=True))
+
+    def can_ever_fit(self, size: int) -> bool:
+        return all(size <= each.capacity_bytes for each in self._find_shortfalls(size, None))
+
+    def _free_space(self, size: int, request: SpaceRequest, temp_file: Path | None = None) -> list[str]:
+        deleted = []
+        for limit in reversed(SpaceLimit) if self.can_ever_fit(size) else ():
+            for each in (each for each in self._find_shortfalls(size, temp_file) if each.limit is limit):
+                deleted += self.request_space(
+                    replace(request, missing_bytes=each.missing_bytes, limit=limit, own_stacks=self._own_stacks)
+                )
+        return deleted
+
+    def _find_shortfalls(self, size: int, temp_file: Path | None) -> Iterator[Shortfall]:
+        return self._find_disk_shortfall(size)
+
+    def _find_disk_shortfall(self, size: int) -> Iterator[Shortfall]:
+        disk = os.statvfs(self._root)
+        total, free = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+        reserved = min(int(total * RESERVED_SHARE), RESERVED_BYTES_MAX)
+        if size + reserved > free:
+            used = sum(each[1] for each in self.list_file_sizes())
+            explanation = (
+                f"its disk has {free / 1e6:.0f} MB free, of which {reserved / 1e6:.0f} MB are reserved, and stored "
+                f"images use {used / 1e6:.0f} MB; run `swarmctl node df` to see what uses the disk, and then free "
+                "space or remove unused services"
             )
+            yield Shortfall(SpaceLimit.DISK, size + reserved - free, total - reserved, explanation)
 
     def list_file_sizes(self) -> list[tuple[float, int, Path]]:
-        """Return the time of last use, the size, and the path of each blob, including those being written."""
+        """Return the modification time, the size, and the path of each blob, including those being written."""
         found = []
         for path in self.directory.iterdir():
             if not DIGEST.fullmatch(path.name) and not path.name.startswith(_TEMP_PREFIX):
-                # Skip unrelated files so that they are never evicted. A user's volume with the same name shares this
-                # directory.
+                # A user's volume with the same name shares this directory.
                 continue
             try:
                 status = path.stat()
             except FileNotFoundError:
                 continue
-            found.append((_NOW if path.name.startswith(_TEMP_PREFIX) else status.st_mtime, status.st_size, path))
+            found.append((status.st_mtime, status.st_size, path))
         return found
 
 
-def evict_least_recently_used(blobs: list[tuple[float, int, Path]], size: int, limit: int, since: float) -> bool:
-    """Remove blobs that were last used before ``since`` until ``size`` more bytes fit, and return whether they do."""
-    # Check that the blob can fit before evicting anything. Sizes come from other nodes, and a blob that can never fit
-    # must not cause evictions.
-    if sum(each[1] for each in blobs if each[0] >= since) + size > limit:
+def _build_full_error(size: int, explanation: str) -> StoreFull:
+    """The Docker driver parses the start of this error's message."""
+    return StoreFull(f"no room for {max(1.0, size / 1e6):.0f} MB more on this node: {explanation}")
+
+
+def _set_lease(path: Path, duration_s: float) -> None:
+    os.utime(path, (SystemClock().wall() + duration_s,) * 2, follow_symlinks=False)
+
+
+def is_leased(modified_at: float, now: float) -> bool:
+    """A time far in the future comes from a wrong clock, and must not protect a blob for years."""
+    return now < modified_at <= now + 24 * LEASE_S
+
+
+@contextmanager
+def lock_directory(root: Path, flags: int = 0) -> Iterator[None]:
+    """Hold the lock under which a store's blobs are added, leased, and deleted."""
+    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def mark_server(work_dir: Path) -> None:
+    """Show the agent, until this process exits, that a task's server evicts no blobs."""
+    fcntl.flock(os.open(work_dir, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_SH)
+
+
+def is_server_marked(work_dir: Path) -> bool:
+    with suppress(BlockingIOError), lock_directory(work_dir, fcntl.LOCK_NB):
         return False
-    used = sum(each[1] for each in blobs)
-    for _, blob_size, path in sorted(blobs):
-        if used + size <= limit:
-            break
-        path.unlink(missing_ok=True)
-        used -= blob_size
     return True
 
 
@@ -176,4 +267,4 @@ def store_for_task(work_dir: Path) -> BlobStore:
 
     The store is a volume of the native process driver, so it outlives the task and is removed with the node.
     """
-    return BlobStore(work_dir / RELATIVE_PATH)
+    return BlobStore(work_dir / RELATIVE_PATH, AgentSocket(work_dir / "../../..").request_space)

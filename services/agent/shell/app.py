@@ -26,7 +26,8 @@ from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.host_facts import read_host_facts
 from swarmbus.agent.shell.host_firewall import HostFirewallMonitor
 from swarmbus.agent.shell.host_records import HostRecords
-from swarmbus.agent.shell.image_retention import ListedImageRetainer, retain_images
+from swarmbus.agent.shell.image_copies import ImageCopier, restart_evicting_stores
+from swarmbus.agent.shell.image_stores import ImageStores
 from swarmbus.agent.shell.lease_client import LeaseClient
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.log_archive import LogArchive
@@ -143,23 +144,32 @@ class AgentApp(DeferredReadinessMixin):
         self._disks = DiskUsageMonitor(self._list_storage_directories, self._on_disks_checked)
         self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries)
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
-        self._retained_images = ListedImageRetainer(runtime.clock)
+        self._image_stores = self._create_image_stores()
+        self._image_copier = ImageCopier(runtime.clock, self._needed_images, self._image_stores)
         self._collector = self._create_collector()
         engines = self._drivers.get_volume_capable_drivers
         self._storage = StorageReporter(settings.state_dir, runtime.clock, self._disks, self._collector, engines)
         self._session = self._create_session(outbox, advertised)
+
+    def _create_image_stores(self) -> ImageStores:
+        return ImageStores(
+            self._settings.state_dir / "worker",
+            self._needed_images,
+            self.tasks.get_images_in_use,
+            lambda: self._collector.free_space(),  # noqa: PLW0108 - the collector is created later
+        )
 
     def _create_collector(self) -> DiskCollector:
         return DiskCollector(
             needed=self._needed_images,
             stores=self._list_stores,
             task_images=self.tasks.get_images_in_use,
-            stored_images=tuple,
+            stored_images=self._image_stores.list_stored_images,
             is_low=self._disks.check_low,
         )
 
     def _list_stores(self) -> dict[str, SupportsCleanup]:
-        return self._drivers.get_caching_drivers()
+        return {**self._drivers.get_caching_drivers(), "the image stores": self._image_stores}
 
     def _list_storage_directories(self) -> tuple[str, ...]:
         return (str(self._settings.state_dir.absolute()), *self._drivers.get_storage_directories())
@@ -214,7 +224,7 @@ class AgentApp(DeferredReadinessMixin):
             metrics=self._metrics,
             status_commands=self._status_commands,
             database_files=self._database_files,
-            retained_images=self._retained_images,
+            image_copier=self._image_copier,
             addr=advertised,
             local_addr=self._local,
         )
@@ -260,6 +270,7 @@ class AgentApp(DeferredReadinessMixin):
 
     async def serve(self) -> None:
         """Maintain a session with the leader, and keep the tasks running."""
+        adopted = list(self.tasks.entries.values())
         work = [
             self._owner.spawn("session", self._session.run()),
             self._owner.spawn("facts", self._watch_role_and_certificate()),
@@ -275,8 +286,10 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("downtime", self._downtime.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
-            self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
-            self._owner.spawn("listed images", self._retained_images.run()),
+            self._owner.spawn("image copies", self._image_copier.run()),
+            self._owner.spawn("image stores", self._image_stores.serve()),
+            self._owner.spawn("image verification", self._image_stores.verify_periodically()),
+            self._owner.spawn("earlier stores", restart_evicting_stores(self._settings.state_dir / "worker", adopted)),
         ]
         if self._use_firewall:
             monitor = self._host_firewall.run(self._session.check_description)

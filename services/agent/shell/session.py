@@ -39,7 +39,7 @@ from swarmbus.agent.core.status_reports import RETRY_DELAY_S
 from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.exec_relay import ExecRelay
 from swarmbus.agent.shell.host_usage import HostUsageMeter
-from swarmbus.agent.shell.image_retention import ListedImageRetainer
+from swarmbus.agent.shell.image_copies import ImageCopier
 from swarmbus.agent.shell.images import ImageDigestResolver
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.logs import TaskLogPublisher
@@ -110,7 +110,7 @@ class DispatcherSession:
         metrics: MetricCommandRunner,
         status_commands: StatusCommandRunner,
         database_files: DatabaseFileMonitor,
-        retained_images: ListedImageRetainer,
+        image_copier: ImageCopier,
         addr: str,
         local_addr: str,
     ) -> None:
@@ -129,7 +129,7 @@ class DispatcherSession:
         self._metrics = metrics
         self._status_commands = status_commands
         self._database_files = database_files
-        self._retained_images = retained_images
+        self._image_copier = image_copier
         self._addr = addr
         self._local_addr = local_addr
         self._log = Log("session")
@@ -375,6 +375,7 @@ class _SessionAttempt:
                     self._spawn_part("reports", self._report_task_statuses, registered)
                     self._spawn_part("volumes", self._report_unpublished_volumes, registered)
                     self._spawn_part("local volumes", self._report_local_volumes, registered)
+                    self._spawn_part("images", self._report_images, registered)
                     self._spawn_part("description", partial(self._report_description, request.description), registered)
                     self._enqueue_event(Registered(registered))
                     session._log.info(
@@ -449,7 +450,6 @@ class _SessionAttempt:
             host=session._host_usage.measure(),
             usage=session._usage.take_rows(),
             metrics=session._metrics.get_latest_values(),
-            wants_retained_images=session._retained_images.is_list_due(),
             status_results=session._status_commands.take_results(),
             memory_kills=session._usage.memory_kills.list_recent(session._runtime.clock.monotonic()),
             unsaved_databases=session._database_files.list_results(),
@@ -459,9 +459,17 @@ class _SessionAttempt:
         )
         session._usage.schedule_pass(reply.period_s)
         session._metrics.set_commands(reply.metrics)
-        if request.wants_retained_images:
-            session._retained_images.set_images(reply.retained_images)
+        session._image_copier.on_heartbeat_reply(reply)
         self._enqueue_event(HeartbeatAcknowledged(reply.period_s))
+
+    async def _report_images(self, session_id: SessionId) -> None:
+        connection, request = self._connection, messages.Heartbeat(session_id=session_id, status_results=())
+        assert connection is not None, "a registered session has a connection"
+        await self._session._image_copier.report(
+            lambda report: connection.call(
+                messages.HEARTBEAT, replace(request, images=report), timeout_s=REPORT_TIMEOUT_S
+            )
+        )
 
     async def _report_task_statuses(self, session_id: SessionId) -> None:
         """Send task statuses to the dispatcher in batches, until each status is acknowledged.

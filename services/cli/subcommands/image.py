@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from random import Random
 
-from swarmbus.addons.images.store import store_for_task
+from swarmbus.addons.images.store import mark_server, store_for_task
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser
@@ -49,13 +49,14 @@ def _add_serve_arguments(parser: CommandParser) -> None:
 async def _serve_image_store(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images.server import serve  # noqa: PLC0415 - loaded only for this subcommand
 
+    mark_server(Path.cwd())
     serve(store_for_task(Path.cwd()), context.clock, engines=flags.engines, nodes=flags.nodes, others=flags.others)
 
 
 async def _load_image_archive(context: Context, _: argparse.Namespace) -> None:
     from swarmbus.addons.images.archive import load_archive  # noqa: PLC0415 - loaded only for this subcommand
 
-    context.output.print_line(load_archive(store_for_task(Path.cwd()), sys.stdin.buffer, context.clock.wall()))
+    context.output.print_line(load_archive(store_for_task(Path.cwd()), sys.stdin.buffer))
 
 
 def _add_image_id_argument(parser: CommandParser) -> None:
@@ -88,6 +89,7 @@ async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -
 async def _serve_stack_images(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images import server, stack_store  # noqa: PLC0415 - loaded only for this subcommand
 
+    mark_server(Path.cwd())
     root = stack_store.locate_store()
     server.serve_stacks(root, context.clock, engines=flags.engines, nodes=flags.nodes)
 

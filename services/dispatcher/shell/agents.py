@@ -19,8 +19,8 @@ from swarmbus.dispatcher.core.permissions.image_logins import list_login_tasks
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.routing.addresses import address_of_node
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
+from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
-from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
@@ -156,6 +156,7 @@ class AgentStreams:
         self._leadership = leadership
         self._watcher = watcher
         self._log = Log("agents")
+        self.images = ImageCopies(state, clock.wall())
         self.wake_ups = StreamSignalGroup()
         self.disks: dict[NodeId, tuple[DiskUsage, ...]] = {}
         """The disk space that each node last reported."""
@@ -249,10 +250,15 @@ class AgentStreams:
         known = self._state.nodes.get(node)
         if known is not None and has_duplicate_identity(known) and not self._rules.has_duplicate_host(node, now):
             await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY))
+        if request.images is not None and request.images.is_deleting:
+            await self._reads.fresh()
+        if request.wants_retained_images:  # The node may have been rolled back to version 0.4.0.
+            self.images.remove_report(node)
         return HeartbeatReply(
             period_s=period_s,
             metrics=choose_metric_commands(self._state, node, self._watcher.get_node_services(node)),
-            retained_images=list_retained_images(self._state) if request.wants_retained_images else (),
+            images=self.images.instruct(node, request.images, now),
+            retained_images=self.images.index.list_retained_images() if request.wants_retained_images else (),
         )
 
     async def stream_assignments(self, context: Context, request: AssignmentsRequest) -> AsyncIterator[Assignments]:
@@ -283,6 +289,7 @@ class AgentStreams:
     def on_store_events(self, events: Sequence[ObjectChangeEvent]) -> None:
         """Wake the streams of the nodes that these changes affect."""
         for event in events:
+            self.images.on_store_event(event)
             if event.table is Table.TASK:
                 self._on_task_change(event)
             elif event.table is Table.SERVICE:

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+
+import msgspec
+
+from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
@@ -16,15 +22,20 @@ from swarmbus.features.releases.records import (
     is_same_deployment,
 )
 from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
-from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
+from swarmbus.kit.model.objects import Config, Resource, Secret, Service, get_stack_name
 from swarmbus.kit.state.view import StoreView
 
 
-def _list_retained_images(view: StoreView) -> list[str]:
-    """Return the images of the newest releases first, because the end of a long list is dropped."""
-    releases = [each.release for each in decode_releases(view.resources.values())]
-    releases.sort(key=lambda each: -each.started_at)
-    return [image for each in releases for image in each.images.values()]
+def _list_recorded_images(resource: Resource) -> Iterator[RecordedImages]:
+    for record in decode_releases((resource,)):
+        release, images = record.release, list(record.release.images.items())
+        if release.state.is_active:
+            with suppress(zlib.error, msgspec.DecodeError):  # A release with an unreadable plan can't roll back.
+                plan = record.unpack_plan()
+                old = (*((step.name, step.old) for step in plan.all_steps), *plan.rollback_targets.items())
+                images += ((name, spec.task.container.image) for name, spec in old if spec is not None)
+        has_worked = release.state is ReleaseState.SUCCEEDED
+        yield RecordedImages(release.state.is_active, has_worked, release.started_at, tuple(images))
 
 
 def _is_version_retained(view: StoreView, version: Secret | Config) -> bool:
@@ -54,7 +65,7 @@ PART = RulesPart(
         RELEASE_STACK_LABEL: ADMINS_ONLY,
         RELEASE_STATE_LABEL: ADMINS_ONLY,
     },
-    list_retained_images=_list_retained_images,
+    list_recorded_images=_list_recorded_images,
     is_version_retained=_is_version_retained,
     restore_object=stop_restored_release,
     is_only_own_change=is_only_verify_change,

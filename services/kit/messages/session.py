@@ -13,6 +13,7 @@ from swarmbus.kit.messages.host_usage import DiskUsage as DiskUsage
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
+from swarmbus.kit.messages.needed_images import ImageInstructions, ImageReport
 from swarmbus.kit.messages.node_storage import StorageQuestion
 from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
 from swarmbus.kit.messages.task_reports import MemoryKills, StatusResult, UnsavedDatabases
@@ -107,6 +108,8 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     usage: bytes | None = None
     """The packed ``ServiceUsage`` rows (``service_load.py``), or None if this heartbeat has no new measurement."""
     metrics: tuple[MetricValue, ...] = ()
+    images: ImageReport | None = None
+    """Sent when the node's copies or the leader's list have changed, and before the node deletes blobs."""
     wants_retained_images: bool = False
     """Whether the reply should have ``retained_images``."""
     status_results: tuple[StatusResult, ...] | None = None
@@ -126,8 +129,10 @@ class HeartbeatReply(Value, frozen=True, kw_only=True):
     period_s: float
     metrics: tuple[MetricCommand, ...] = ()
     """All of the metric commands that the node should run."""
+    images: ImageInstructions | None = None
+    """None from a leader of version 0.4.0."""
     retained_images: tuple[str, ...] = ()
-    """The images in the built-in registry that may be needed although no task uses them. Sent only on request."""
+    """The images in the built-in registry that are needed. Only agents of version 0.4.0 request them."""
 
 
 class AwayNotice(Value, frozen=True, kw_only=True):

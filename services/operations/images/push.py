@@ -28,7 +28,7 @@ from swarmbus.addons.images.archive import (
     load_archive,
     stream_archive_without_blobs,
 )
-from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, BlobStore, store_for_task
+from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, BlobStore, StoreFull, store_for_task
 from swarmbus.client.build import service_spec
 from swarmbus.client.failure_details import add_failure_notes
 from swarmbus.client.task_exec import ExecSession
@@ -342,7 +342,15 @@ async def _upload_to_task(
         notify(stored)
         if stored is not None and source.prepare is not None:
             await source.prepare(stored)
-        return known or await asyncio.to_thread(_load_into_local_store, store, source, context.clock.wall())
+        if known:
+            return known
+        load = partial(_load_into_local_store, store, source, context.output.print_to_stderr)
+        # The node may have freed space since, or deleted a layer that it reported.
+        with suppress(StoreFull, InvalidArgument):
+            return await asyncio.to_thread(load)
+        if source.prepare is not None:
+            await source.prepare(frozenset())
+        return await asyncio.to_thread(load)
     code, output, _ = await context.client.exec.run(task.id, target.build_command(StoreOperation.HELD, source.image_id))
     # The output has the image's digest and then the task's layers. Older nodes don't report their layers.
     known, *held = output.decode(errors="replace").splitlines() if code == 0 and output else [""]
@@ -351,9 +359,7 @@ async def _upload_to_task(
         try:
             known = await _upload_via_exec(context, source, target, task, frozenset(held))
         except UploadRejected:
-            if not held:
-                raise
-            # Upload all layers, because a layer that the node reported may have been evicted since.
+            # The node may have freed space since, or deleted a layer that it reported.
             known = await _upload_via_exec(context, source, target, task, frozenset())
     await _verify_digest(context, source, target, task, known)
     return known
@@ -383,9 +389,9 @@ def _read_config_digest(source: ImageUploadSource) -> str:
         return config_digest_from_archive(archive)
 
 
-def _load_into_local_store(store: BlobStore, source: ImageUploadSource, now: float) -> str:
+def _load_into_local_store(store: BlobStore, source: ImageUploadSource, warn: Callable[[str], None]) -> str:
     with source.opened() as archive:
-        return load_archive(store, archive, now)
+        return load_archive(store, archive, warn)
 
 
 async def _upload_via_exec(
@@ -406,8 +412,11 @@ async def _upload_via_exec(
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
             if sending.done() and (failure := sending.result()):
                 raise failure
+        lines = output[LogStream.STDERR].decode(errors="replace").strip().splitlines()
+        if lines and lines[0].startswith("warning: ") and lines[0].isprintable():
+            context.output.print_to_stderr(lines.pop(0))
         if session.exit_code:
-            raise UploadRejected(output[LogStream.STDERR].decode(errors="replace").strip())
+            raise UploadRejected("\n".join(lines))
     return output[LogStream.STDOUT].decode(errors="replace").strip()
 
 

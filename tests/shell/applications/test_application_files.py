@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.addons.images import store as image_store
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.drivers.api import NoSpace, Rejected, Retention, Temporary
@@ -49,7 +50,7 @@ class Images(ImageNode):
         super().__init__(directory, 9, SystemClock())
 
     def store_archive(self, archive: io.BytesIO) -> str:
-        digest = load_archive(self.store, archive, SystemClock().wall())
+        digest = load_archive(self.store, archive)
         return f"127.0.0.1:{self.for_engine.server_port}/shop-web:1@{digest}"
 
     def upload(self, make_app_dir: Path, pythons: Mapping[str, Path] | None = None) -> str:
@@ -287,15 +288,18 @@ def test_failed_write_leaves_no_partial_layers(images: Images, tmp_path: Path) -
     assert not list((tmp_path / "programs/pieces").iterdir())
 
 
-def test_full_image_store_reports_insufficient_disk_space(images: Images, tmp_path: Path) -> None:
+def test_full_image_store_reports_insufficient_disk_space(
+    images: Images, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     name = images.upload(make_app_dir(tmp_path, run="one"))
     digest = name.partition("@")[2]
     other = ImageNode(tmp_path / "other", images.for_nodes.server_port, SystemClock())
-    other.store.share = 0.0
+    monkeypatch.setattr(image_store, "RESERVED_SHARE", 1.0)
+    monkeypatch.setattr(image_store, "RESERVED_BYTES_MAX", 1 << 60)
     with served(other.for_engine, other.for_nodes):
         elsewhere = f"127.0.0.1:{other.for_engine.server_port}/shop-web:1@{digest}"
         with pytest.raises(
-            NoSpace, match="not enough disk space on this node for shop-web:1: no room for 0 MB more in"
+            NoSpace, match="not enough disk space on this node for shop-web:1: no room for 1 MB more on"
         ):
             programs(tmp_path).get(elsewhere, ignore_progress)
 

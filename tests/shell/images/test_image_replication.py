@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.client import IncompleteRead
@@ -15,17 +14,12 @@ import pytest
 
 from swarmbus.addons.images.archive import find_image, load_archive, stream_archive_without_blobs
 from swarmbus.addons.images.store import BlobStore
-from swarmbus.agent.shell.image_retention import retain_images
 from swarmbus.features.applications.builders.app_image import CHUNK_BYTES_MIN
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.components.image_nodes import ImageNode, ImageNodes, chunk_boundary_names
 from tests.support.fakes.clock_and_ids import ManualClock
-from tests.support.fakes.scripted_dispatcher import one_world
 from tests.support.inputs.source_apps import pack_application
-from tests.support.running import run_async
-from tests.support.waiting import eventually
 
 PARALLELISM = 4
 
@@ -68,7 +62,7 @@ def test_replicated_image_survives_loss_of_first_node(tmp_path: Path) -> None:
     with ImageNodes(tmp_path / "nodes", 3, SystemClock()) as swarm:
         first, second, last = swarm.nodes
         with pack_application(directory) as program, program.open_archive() as archive:
-            digest = load_archive(first.store, archive, SystemClock().wall())
+            digest = load_archive(first.store, archive)
         second.downloads.download_image(digest)
         swarm.stop(0)
         last.downloads.download_image(digest)
@@ -97,7 +91,7 @@ def test_corrupt_blob_is_repaired_from_another_node(tmp_path: Path, size: int) -
 
 
 def test_interrupted_upload_resumes_without_resending(tmp_path: Path) -> None:
-    directory, store = tmp_path / "app", BlobStore(tmp_path / "store", share=1.0)
+    directory, store = tmp_path / "app", BlobStore(tmp_path / "store")
     directory.mkdir()
     for name in chunk_boundary_names(8):
         (directory / name).write_bytes(Random(name).randbytes(CHUNK_BYTES_MIN))
@@ -105,16 +99,16 @@ def test_interrupted_upload_resumes_without_resending(tmp_path: Path) -> None:
         with program.open_archive() as archive:
             sent = b"".join(stream_archive_without_blobs(archive, ()))
         with pytest.raises(InvalidArgument):
-            load_archive(store, BytesIO(sent[: len(sent) // 2]), 0.0)
+            load_archive(store, BytesIO(sent[: len(sent) // 2]))
         assert not find_image(store, program.image_id), "an incomplete image must not be found"
         with program.open_archive() as archive:
             rest = b"".join(stream_archive_without_blobs(archive, set(store.list_digests())))
         assert len(rest) < 0.7 * len(sent)
-        assert load_archive(store, BytesIO(rest), 0.0) == find_image(store, program.image_id)
+        assert load_archive(store, BytesIO(rest)) == find_image(store, program.image_id)
 
 
 def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) -> None:
-    store, directories = BlobStore(tmp_path / "store", share=1.0), [tmp_path / name for name in ("one", "two")]
+    store, directories = BlobStore(tmp_path / "store"), [tmp_path / name for name in ("one", "two")]
     for directory in directories:
         directory.mkdir()
         (directory / "shared").write_bytes(bytes(3_000_000))
@@ -122,7 +116,7 @@ def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) ->
 
     def deploy(directory: Path) -> str:
         with pack_application(directory) as program, program.open_archive() as archive:
-            digest = load_archive(store, archive, SystemClock().wall())
+            digest = load_archive(store, archive)
             assert find_image(store, program.image_id) == digest
             return digest
 
@@ -134,39 +128,3 @@ def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) ->
         path = store.find_blob_path(digest)
         assert path is not None
         assert f"sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}" == digest
-
-
-def test_image_used_by_task_or_listed_by_leader_is_protected_from_cache_eviction(tmp_path: Path) -> None:
-    (tmp_path / "app").mkdir()
-    (tmp_path / "app/run").write_text("one")
-    with ImageNodes(tmp_path / "nodes", 1, SystemClock()) as swarm:
-        node = swarm.nodes[0]
-        with pack_application(tmp_path / "app") as program, program.open_archive() as archive:
-            digest = load_archive(node.store, archive, SystemClock().wall())
-        unused = node.store.put([b"unused"])
-        files = {path.name: path for path in node.store.directory.iterdir()}
-        for path in files.values():
-            os.utime(path, (1.0, 1.0))
-        names = [f"127.0.0.1:{node.for_engine.server_port}/shop:1@{each}" for each in (digest, f"sha256:{'0' * 64}")]
-
-        async def scenario() -> None:
-            async with TaskOwner("agent") as owner:
-                owner.spawn("images", retain_images(lambda: [*names, "debian:12"]))
-                await eventually(
-                    lambda: [name for name, path in files.items() if path.stat().st_mtime == 1.0] == [unused]
-                )
-
-        run_async(scenario())
-        for path in files.values():
-            os.utime(path, (1.0, 1.0))
-
-        async def list_in_heartbeat() -> None:
-            async with one_world(tmp_path) as world:
-                world.dispatcher.retained_images = tuple(names)
-                async with world.agent():
-                    await eventually(
-                        lambda: [name for name, path in files.items() if path.stat().st_mtime == 1.0] == [unused]
-                    )
-
-        run_async(list_in_heartbeat())
-        assert node.downloads.find_active_download(f"sha256:{'0' * 64}") is None, "a missing blob must not be found"

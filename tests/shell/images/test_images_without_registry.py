@@ -127,7 +127,7 @@ NEWER = archive(
 def test_engine_pulls_image_uploaded_to_another_node(start: Callable[[int], ImageNode], saved: bytes) -> None:
     source = start(1)
     node = start(source.for_nodes.server_port)
-    digest = load_archive(source.store, io.BytesIO(saved), SystemClock().wall())
+    digest = load_archive(source.store, io.BytesIO(saved))
     response, body = node.get(f"/v2/shop/manifests/{digest}")
     manifest = json.loads(body)
     assert (response.status, response.getheader("Content-Type")) == (200, manifest["mediaType"])
@@ -212,17 +212,10 @@ def test_pull_by_tag_is_rejected_with_hint_to_use_image_push(start: Callable[[in
     assert "swarmctl image push" in json.loads(body)["errors"][0]["message"]
 
 
-def test_store_evicts_least_recently_used_blob(tmp_path: Path) -> None:
-    store = BlobStore(tmp_path, share=1.0)
-    old, new = store.put([b"old"]), store.put([b"new"])
-    os.utime(tmp_path / old, (1, 1))
-    disk = os.statvfs(tmp_path)
-    store.share = 4.5 / (disk.f_bavail * disk.f_frsize)
-    store.reserve_space(store.directory / "new", 1)
-    assert (store.find_blob_path(old), store.find_blob_path(new)) == (None, tmp_path / new)
+def test_blob_that_can_never_fit_is_rejected_without_request_for_space(tmp_path: Path) -> None:
+    store = BlobStore(tmp_path, lambda _: pytest.fail("a blob that can never fit must not cause deletions"))
     with pytest.raises(ResourceExhausted, match="no room"):
-        store.reserve_space(store.directory / "new", 1 << 60)
-    assert store.find_blob_path(new), "a blob that can never fit must not cause evictions"
+        store.reserve_space(store.create_temp_file(), 1 << 60)
 
 
 def test_tls_client_hello_gets_http_error_response(start: Callable[[int], ImageNode]) -> None:
@@ -241,24 +234,23 @@ def test_tls_client_hello_gets_http_error_response(start: Callable[[int], ImageN
 
 @pytest.mark.parametrize("saved", [OLDER, NEWER], ids=["before 25", "since 25"])
 def test_upload_sends_only_missing_layers(tmp_path: Path, saved: bytes) -> None:
-    far = BlobStore(tmp_path, share=1.0)
-    digest = load_archive(far, io.BytesIO(saved), 0.0)
+    far = BlobStore(tmp_path)
+    digest = load_archive(far, io.BytesIO(saved))
     names = {name: f"blobs/sha256/{hashlib.sha256(data).hexdigest()}" for name, data in zip("ab", LAYERS, strict=True)}
     for name, real in names.items():  # the names that engines use
         saved = repacked(saved, f"blobs/sha256/{name}", real)
     sent = b"".join(stream_archive_without_blobs(io.BytesIO(saved), set(far.list_digests())))
     assert len(sent) < 20_000 < len(saved)
-    assert load_archive(far, io.BytesIO(sent), 0.0) == digest
+    assert load_archive(far, io.BytesIO(sent)) == digest
     assert (
         load_archive(
             BlobStore(tmp_path / "whole"),
             io.BytesIO(b"".join(stream_archive_without_blobs(io.BytesIO(saved), ()))),
-            0.0,
         )
         == digest
     )
     with pytest.raises(InvalidArgument, match="a layer or the image configuration is missing"):
-        load_archive(BlobStore(tmp_path / "other"), io.BytesIO(sent), 0.0)
+        load_archive(BlobStore(tmp_path / "other"), io.BytesIO(sent))
 
 
 def repacked(saved: bytes, name: str, other: str) -> bytes:
@@ -273,13 +265,13 @@ def repacked(saved: bytes, name: str, other: str) -> bytes:
 
 
 def test_stored_image_is_found_by_engine_image_id(tmp_path: Path) -> None:
-    store = BlobStore(tmp_path, share=1.0)
+    store = BlobStore(tmp_path)
     layers = [f"sha256:{hashlib.sha256(layer).hexdigest()}" for layer in LAYERS]
     config = json.dumps({"rootfs": {"diff_ids": layers}}).encode()
     image_id = f"sha256:{hashlib.sha256(config).hexdigest()}"
     files = {"a/layer.tar": LAYERS[0], "b/layer.tar": LAYERS[1], "c.json": config}
     saved = archive({**files, "manifest.json": contents("c.json", "a/layer.tar", "b/layer.tar")})
-    digest = load_archive(store, saved, 0.0)
+    digest = load_archive(store, saved)
     assert find_image(store, image_id) == digest
     assert find_image(store, digest) == find_image(store, layers[0]) == find_image(store, "shop") == ""
     (tmp_path / layers[1]).unlink()
@@ -332,7 +324,7 @@ def test_archive_with_multiple_images_is_rejected(tmp_path: Path) -> None:
     images = [*json.loads(contents("c.json")), *json.loads(contents("c.json"))]
     saved = archive({"c.json": b"{}", "manifest.json": json.dumps(images).encode()})
     with pytest.raises(InvalidArgument, match="the archive has 2 images; save a single image by its tag"):
-        load_archive(BlobStore(tmp_path), saved, 0.0)
+        load_archive(BlobStore(tmp_path), saved)
 
 
 def test_connection_stays_alive_during_slow_docker_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -375,7 +367,7 @@ def test_docker_command_stops_when_its_caller_is_canceled(tmp_path: Path, monkey
 def test_invalid_image_archive_is_rejected(tmp_path: Path) -> None:
     for wrong in (b"", b"nonsense" * 1000, archive({"manifest.json": contents("there is none")}).getvalue()):
         with pytest.raises(InvalidArgument, match="docker save"):
-            load_archive(BlobStore(tmp_path), io.BytesIO(wrong), 0.0)
+            load_archive(BlobStore(tmp_path), io.BytesIO(wrong))
 
 
 def test_server_startup_preserves_upload_in_progress(tmp_path: Path) -> None:

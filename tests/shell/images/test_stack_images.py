@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.server import ImageServer, StackRepositories
 from swarmbus.addons.images.stack_commands import apply_operation
-from swarmbus.addons.images.stack_store import BLOB_BYTES_MIN, StackBlobStore
-from swarmbus.addons.images.store import StoreFull
+from swarmbus.addons.images.stack_store import StackBlobStore
+from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, BlobStore, StoreFull
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.process.app_cache import AppCache
 from swarmbus.agent.drivers.process.unpack_checks import Limits
@@ -211,7 +211,7 @@ def upload(store: StackBlobStore, layer: bytes) -> str:
     return apply_operation(store, StoreOperation.TAKE, "", archive, SystemClock()).decode().strip()
 
 
-def age(store: StackBlobStore, seconds: float) -> None:
+def age(store: BlobStore, seconds: float) -> None:
     for path in store.directory.iterdir():
         os.utime(path, (SystemClock().wall() - seconds,) * 2)
 
@@ -226,44 +226,25 @@ def test_stack_cannot_read_or_link_blobs_of_another_stack(tmp_path: Path) -> Non
     link.type, link.linkname = tarfile.SYMTYPE, digest_of(b"private")
     rest = pack({"config": b"{}", "manifest.json": b'[{"Config": "config", "Layers": ["layer"]}]'})
     with pytest.raises(InvalidArgument, match="missing from the archive"):
-        load_archive(site, io.BytesIO(link.tobuf() + rest), 0.0)
-
-
-def test_stack_at_image_quota_evicts_images_only_from_stacks_that_share_that_quota(tmp_path: Path) -> None:
-    limit = 4 * BLOB_BYTES_MIN
-    shop, first, second = (
-        StackBlobStore(tmp_path, stack, shared_with=pattern, limit_bytes=limit)
-        for stack, pattern in (("shop", ""), ("pr-1", "pr-*"), ("pr-2", "pr-*"))
-    )
-    for store in (shop, first):
-        upload(store, b"old")
-        age(store, 30 * 86400)
-    with pytest.raises(StoreFull, match=r"the images of pr-\* are limited"):
-        upload(second, bytes(limit + 1))
-    assert len(first.list_digests()) == 3, "an upload that cannot fit must not evict anything"
-    upload(second, b"new")
-    assert [len(each.list_digests()) for each in (shop, first, second)] == [3, 1, 3]
+        load_archive(site, io.BytesIO(link.tobuf() + rest))
 
 
 def test_concurrent_image_uploads_cannot_exceed_size_limit(tmp_path: Path) -> None:
-    store = StackBlobStore(tmp_path, "site", limit_bytes=10 * BLOB_BYTES_MIN)
-    store.reserve_space(store.create_temp_file(), 6 * BLOB_BYTES_MIN)
+    store = StackBlobStore(tmp_path, "site", limit_bytes=10 * STACK_BLOB_BYTES_MIN)
+    store.reserve_space(store.create_temp_file(), 6 * STACK_BLOB_BYTES_MIN)
     with pytest.raises(StoreFull):
-        store.reserve_space(store.create_temp_file(), 6 * BLOB_BYTES_MIN)
+        store.reserve_space(store.create_temp_file(), 6 * STACK_BLOB_BYTES_MIN)
 
 
-def test_full_image_store_evicts_only_images_of_stacks_unused_for_over_one_week(tmp_path: Path) -> None:
+def test_full_image_store_rejects_upload_however_old_other_images_are(tmp_path: Path) -> None:
     shop, site = StackBlobStore(tmp_path, "shop"), StackBlobStore(tmp_path, "site")
     digest = upload(shop, b"layer")
     disk = os.statvfs(tmp_path)
     os.truncate(shop.directory / digest, disk.f_bavail * disk.f_frsize)  # A sparse file fills the store's share.
-    age(shop, 6 * 86400)
+    age(shop, 600 * 86400)
     with pytest.raises(StoreFull, match="all stacks together"):
         upload(site, b"layer")
     assert len(shop.list_digests()) == 3
-    age(shop, 8 * 86400)
-    upload(site, b"layer")
-    assert not shop.directory.exists()
 
 
 @pytest.mark.parametrize("kind", [tarfile.XHDTYPE, tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_SPARSE])
@@ -271,7 +252,7 @@ def test_upload_with_oversized_header_or_sparse_file_is_rejected(tmp_path: Path,
     header = tarfile.TarInfo("header")
     header.type, header.size = kind, 1 << 30
     with pytest.raises(InvalidArgument, match=r"invalid size|sparse"):
-        load_archive(StackBlobStore(tmp_path, "site"), io.BytesIO(header.tobuf(tarfile.GNU_FORMAT)), 0.0)
+        load_archive(StackBlobStore(tmp_path, "site"), io.BytesIO(header.tobuf(tarfile.GNU_FORMAT)))
 
 
 # -- a node's cache

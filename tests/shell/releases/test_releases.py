@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmbus import Client, DeployFailed, deploy_stack
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.images import with_image
-from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
+from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.records import (
@@ -282,7 +282,7 @@ def test_history_is_bounded_and_retains_its_images(run: Any) -> None:
         for image in images:
             await blog.deploy(render(web=image), stable_s=0)
         assert [each.number for each in await blog.client.releases.list("blog")] == list(range(3, RELEASES_MAX + 3))
-        assert set(list_retained_images(blog.state)) == set(images[2:])
+        assert set(NeededImageIndex(blog.state).list_retained_images()) == set(images[2:])
 
     run(test)
 

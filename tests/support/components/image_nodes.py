@@ -30,7 +30,7 @@ class ImageNode:
     """One node's image server, for its engine and for other nodes."""
 
     def __init__(self, directory: Path, others: int, clock: Clock) -> None:
-        self.store = BlobStore(directory, share=1.0)
+        self.store = BlobStore(directory)
         self.store.open()
         self.downloads = PeerBlobDownloader(self.store, others, clock, Random(1))
         self.for_engine = ImageServer(0, lambda _: self.downloads, clock, for_nodes=False)

@@ -156,7 +156,6 @@ class ScriptedDispatcher:
     """The rows of each heartbeat that had a measurement."""
     metric_commands: tuple[MetricCommand, ...] = ()
     metric_values: tuple[MetricValue, ...] = ()
-    retained_images: tuple[str, ...] = ()
     pinned_volumes: tuple[str, ...] = ()
     required_volumes: tuple[str, ...] = ()
     isolated_volumes: tuple[str, ...] = ()
@@ -376,8 +375,7 @@ class ScriptedDispatcher:
         if request.usage is not None:
             self.usage += (unpack_usage(request.usage),)
         self.metric_values = request.metrics
-        images = self.retained_images if request.wants_retained_images else ()
-        return session.HeartbeatReply(period_s=self.period_s, metrics=self.metric_commands, retained_images=images)
+        return session.HeartbeatReply(period_s=self.period_s, metrics=self.metric_commands)
 
     async def _on_description(self, context: Context, request: session.UpdateDescription) -> Empty:
         self.descriptions.append(request.description)

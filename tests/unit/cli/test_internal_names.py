@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmbus.addons.images.store import BlobStore
+from swarmbus.agent.core.blob_cleanup import Deletion
+from swarmbus.agent.shell.blob_files import BlobFiles
 from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.workflows.jobs import BackupRepository, build_restore_job_spec
@@ -81,12 +83,11 @@ def test_image_push_does_not_mistake_user_service_for_image_store(has_store: boo
 
 
 def test_image_store_never_deletes_files_that_are_not_its_own_blobs(tmp_path: Path) -> None:
-    store = BlobStore(tmp_path, share=1.0)
-    layer, photo = store.put([b"layer"]), tmp_path / "photo.jpg"
+    store = BlobStore(tmp_path / "volumes/images")
+    store.open()
+    layer, photo = store.put([b"layer"]), store.directory / "photo.jpg"
     photo.write_text("photo")
     os.utime(photo, (1, 1))
-    disk = os.statvfs(tmp_path)
-    store.share = 2.5 / (disk.f_bavail * disk.f_frsize)
-    store.reserve_space(store.directory / "new", 1)
+    BlobFiles(tmp_path).delete(lambda blobs: [Deletion("", tuple(blobs))])
     assert store.find_blob_path(layer) is None
     assert photo.exists()

@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.metrics.metric_commands import choose_metric_commands
-from swarmbus.dispatcher.core.sessions.retained_images import list_retained_images
+from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec, UpdateConfig
@@ -79,14 +79,14 @@ def test_images_of_sleeping_service_and_of_stable_version_are_retained() -> None
     sleeping, stable = (f"127.0.0.1:5000/{name}:1@sha256:{'0' * 64}" for name in ("sleeping", "stable"))
     swarm = start_service(with_image(build_spec(), sleeping))
     set_replicas(swarm, 0)
-    assert list_retained_images(swarm.state) == (sleeping,)
+    assert NeededImageIndex(swarm.state).list_retained_images() == (sleeping,)
     fixed = a_service_spec()
     service = replace(swarm.service(), spec=fixed, scale=None, previous_spec=with_image(fixed, stable))
     swarm.write(build_update_op(service))
-    assert list_retained_images(swarm.state) == ()
+    assert NeededImageIndex(swarm.state).get_list().rollback == (stable,)
     status = UpdateStatus(state=UpdateState.UPDATING, canary=CanaryStatus())
     swarm.write(build_update_op(replace(swarm.service(), update_status=status)))
-    assert list_retained_images(swarm.state) == (stable,)
+    assert stable in NeededImageIndex(swarm.state).get_list().current
 
 
 def test_long_metric_commands_neither_overflow_heartbeat_reply_nor_displace_other_services() -> None:
@@ -104,4 +104,4 @@ def test_long_metric_commands_neither_overflow_heartbeat_reply_nor_displace_othe
 
 def test_overlong_image_name_is_not_listed_for_retention() -> None:
     swarm = start_service(with_image(build_spec(), f"127.0.0.1:5000/{'x' * 200_000}@sha256:{'0' * 64}"))
-    assert list_retained_images(swarm.state) == ()
+    assert NeededImageIndex(swarm.state).list_retained_images() == ()

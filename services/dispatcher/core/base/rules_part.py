@@ -8,16 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from typing import ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
 from swarmbus.dispatcher.core.base.label_permissions import LabelPermissions
 from swarmbus.dispatcher.core.base.stack_history import StackHistory
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.objects import Config, Object, Secret, Service
+from swarmbus.kit.model.objects import Config, Object, Resource, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.task_declarations import SystemTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
+
+
+class RecordedImages(NamedTuple):
+    """The images of a deployment that is in progress, or that a rollback can restore."""
+
+    is_active: bool
+    has_worked: bool
+    started_at: float
+    images: tuple[tuple[str, str], ...]
+    """Pairs of a service's name and an image."""
 
 
 class SystemTaskRules:
@@ -39,8 +49,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """The feature's ``swarmbus.*`` labels, each with an operator's permissions. A name that ends with a dot is a prefix."""
     system_tasks: Mapping[type[SystemTask], SystemTaskRules] = {}
     """The rules for the services of each of the feature's kinds of system task."""
-    list_retained_images: Callable[[StoreView], Iterable[str]] = lambda view: ()
-    """Returns the images that nodes must retain without a task, the most important first."""
+    list_recorded_images: Callable[[Resource], Iterable[RecordedImages]] = lambda resource: ()
+    """Returns the images with which a resource can start tasks."""
     is_version_retained: Callable[[StoreView, Secret | Config], bool] = lambda view, version: False
     """Returns whether a superseded version is still needed. It is called again after a resource changes."""
     restore_object: Callable[[Object, float], Object] = lambda obj, now: obj

@@ -119,3 +119,11 @@ def find_image_stack(image: str) -> str:
     """Return the stack whose part of the image store has an image, or an empty string for any other name."""
     found = _STACK_IMAGE.fullmatch(image)
     return decode_stack_name(found[1]) if found else ""
+
+
+def get_store_key(image: str) -> str:
+    """Return ``STACK/DIGEST``, which all names of an uploaded image share, or an empty string for any other image.
+
+    The stack is empty for the cluster's own store.
+    """
+    return f"{find_image_stack(image)}/{split_image(image)[2]}" if is_in_builtin_registry(image) else ""

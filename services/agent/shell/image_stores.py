@@ -1,0 +1,241 @@
+"""Deletes the blobs that the cluster doesn't need from the node's image stores, and frees space for their writers.
+
+Invariant: blobs are deleted only directly after the leader has confirmed a complete list of the needed images.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, TIMEOUT_S, AgentSocket, SpaceLimit, SpaceRequest
+from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN
+from swarmbus.agent.core import blob_cleanup
+from swarmbus.agent.core.blob_cleanup import Blobs, Deletion, get_key_stack
+from swarmbus.agent.core.cleanup import Retention, StorageUsage
+from swarmbus.agent.shell.blob_files import BlobFiles
+from swarmbus.agent.shell.needed_images import NeededImages
+from swarmbus.kit.messages.needed_images import NeededImageList
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.syntax.image_names import format_image, get_store_key
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.files import make_directory
+from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.tasks import TaskOwner
+
+FIRST_VERIFICATION_S: Final = 6 * 3600.0
+VERIFICATION_INTERVAL_S: Final = 7 * 86400.0
+LISTEN_RETRY_S: Final = 10.0
+
+
+class _Needs(NamedTuple):
+    """The needed images, by their keys."""
+
+    listed: NeededImageList
+    current: set[str]
+    retained: set[str]
+    optional: dict[str, str]
+    """The names of the older releases' images, in the order in which they make way."""
+
+    def list_unneeded(self, blobs: Blobs) -> list[str]:
+        found = blob_cleanup.list_unneeded(blobs, self.retained | self.optional.keys())
+        listed = self.listed
+        return [key for key in found if (listed.has_stack_store if get_key_stack(key) else listed.has_cluster_store)]
+
+
+class ImageStores:
+    def __init__(
+        self,
+        worker_dir: Path,
+        needed: NeededImages,
+        task_images: Callable[[], Iterable[str]],
+        free_space: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._worker_dir = worker_dir
+        self._files = BlobFiles(worker_dir)
+        self._needed = needed
+        self._task_images = task_images
+        self._free_space = free_space
+        self._change_times: list[int] = []
+        self._settled: _Needs | None = None
+        self._lock = asyncio.Lock()
+        self._log = Log("images")
+        self.blobs: Blobs = {}
+        self.held: frozenset[str] = frozenset()
+        """The keys of the complete images, as of the last scan."""
+        self.displaced: set[str] = set()
+        """The older releases that were deleted for lack of space, and so must not be copied again."""
+
+    def list_stored_images(self) -> list[str]:
+        listed = self._needed.get()
+        return [image for image in (listed.rollback if listed else ()) if get_store_key(image) in self.held]
+
+    async def scan(self, *, if_changed: bool = False) -> None:
+        """Update ``blobs`` and ``held``. A store that can't be read has no copies."""
+        try:
+            times = await asyncio.to_thread(self._files.read_change_times) if self._files.list_roots() else []
+            if if_changed and times == self._change_times:
+                return
+            self.blobs, self._change_times = await asyncio.to_thread(self._files.scan) if times else {}, times
+        except OSError as error:
+            self._log.warning("failed to read the image stores", reason=str(error))
+            self.blobs, self._change_times = {}, []
+        self.held = frozenset(key for key in self.blobs if not blob_cleanup.list_missing_parts(self.blobs, key))
+
+    async def measure_storage(self, retention: Retention) -> tuple[StorageUsage, ...]:
+        await self.scan()
+        blobs, needs, usages = self.blobs, self._get_needs(), []
+        unneeded = self._choose_unneeded(needs, blobs, is_urgent=retention.is_urgent) if needs else []
+        freeable = {key for each in unneeded for key in each.blobs}
+        for root in self._files.list_roots():
+            keys = {key for key in blobs if bool(get_key_stack(key)) == (root == self._files.stacks_root)}
+            used, unused = (sum(blobs[key].size_bytes for key in each) for each in (keys, keys & freeable))
+            usages.append(
+                StorageUsage(kind="images", path=str(root.absolute()), used_bytes=used, freeable_bytes=unused)
+            )
+        return tuple(usages)
+
+    async def free_storage(self, retention: Retention) -> None:
+        if self._files.list_roots():
+            await asyncio.to_thread(self._files.remove_leftovers)
+            await self._delete(partial(self._choose_unneeded, is_urgent=retention.is_urgent))
+
+    async def free_space_for(self, request: SpaceRequest) -> list[str]:
+        """Free space for a writer, and return the images of older releases that were deleted for it."""
+        if not await self._needed.refresh() or request.missing_bytes <= 0:
+            return []
+        missing = request.missing_bytes - (await self._delete_for(request, request.missing_bytes, with_older=False))[0]
+        if missing > 0 and request.limit is SpaceLimit.DISK:
+            before = shutil.disk_usage(self._worker_dir).free
+            await self._free_space()
+            missing -= shutil.disk_usage(self._worker_dir).free - before
+        needs = self._get_needs()
+        if missing <= 0 or needs is None:
+            return []
+        wanted = (key for image in needs.current for key in blob_cleanup.list_missing_parts(self.blobs, image))
+        if not request.is_whole_image and not any(key.endswith(f"/{request.blob}") for key in wanted):
+            return []
+        deleted = [
+            key for key in (await self._delete_for(request, missing, with_older=True))[1] if key in needs.optional
+        ]
+        self.displaced.update(deleted)
+        names = [format_image(needs.optional[key]) for key in deleted]
+        if names:
+            self._log.warning("deleted the images of older releases to free disk space", images=" ".join(names))
+        return names
+
+    async def serve(self) -> None:
+        """Handle the requests of the stores' writers."""
+        directory = self._worker_dir / SOCKET_DIRECTORY
+        async with TaskOwner("image stores") as owner:
+
+            def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+                owner.spawn("request", self._handle_request(reader, writer))
+
+            while True:
+                try:
+                    make_directory(directory.parent)
+                    make_directory(directory)
+                    directory.chmod(0o711)
+                    address = AgentSocket(self._worker_dir)
+                    with closing(await asyncio.start_unix_server(accept, address.path)):
+                        os.chmod(address.path, 0o666)  # noqa: S103 - the private parent directory limits access
+                        raise await owner.failed()
+                except OSError as error:
+                    self._log.warning("failed to listen for the image stores' requests", reason=str(error))
+                    await asyncio.sleep(LISTEN_RETRY_S)
+
+    async def verify_periodically(self) -> None:
+        await asyncio.sleep(FIRST_VERIFICATION_S)
+        while True:
+            await self.remove_corrupt_blobs()
+            await asyncio.sleep(VERIFICATION_INTERVAL_S)
+
+    async def remove_corrupt_blobs(self) -> None:
+        """Find the damage in copies that nothing reads, so that they are replaced while another copy exists."""
+        for key in self.blobs:
+            try:
+                if await asyncio.to_thread(self._files.remove_if_corrupt, key):
+                    self._log.warning("removed a corrupt image blob", blob=key)
+            except OSError as error:
+                self._log.warning("failed to verify an image blob", blob=key, reason=str(error))
+
+    async def _handle_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # After a failure, the writer finds too little space and reports that.
+        with closing(writer), suppress(OSError, ValueError, msgspec.DecodeError):
+            async with asyncio.timeout(TIMEOUT_S):
+                request = msgspec.json.decode(await reader.readline(), type=SpaceRequest)
+            writer.write(msgspec.json.encode(await self.free_space_for(request)) + b"\n")
+
+    async def _delete_for(self, request: SpaceRequest, wanted: int, *, with_older: bool) -> tuple[int, list[str]]:
+        """Delete unneeded images, or else older releases if that frees enough. Return the bytes and the keys."""
+        missing, minimum = wanted, 0 if request.limit is SpaceLimit.DISK else STACK_BLOB_BYTES_MIN
+
+        def is_in_scope(key: str) -> bool:
+            stack = get_key_stack(key)
+            if request.own_stacks and (with_older or request.limit is SpaceLimit.OWN_STACKS):
+                return bool(stack) and matches_any_stack(stack, request.own_stacks)
+            return bool(stack) or request.limit is SpaceLimit.DISK
+
+        def choose(needs: _Needs, blobs: Blobs) -> list[Deletion]:
+            nonlocal missing
+            candidates = filter(is_in_scope, needs.optional if with_older else needs.list_unneeded(blobs))
+            planned = blob_cleanup.plan_deletions(blobs, candidates, needs.retained)
+            taken, missing = blob_cleanup.take_until_freed(planned, wanted, lambda x: max(blobs[x].size_bytes, minimum))
+            return [] if with_older and missing else taken
+
+        deleted = await self._delete(choose)
+        return (wanted - missing if deleted else 0), [each.key for each in deleted]
+
+    def _choose_unneeded(self, needs: _Needs, blobs: Blobs, *, is_urgent: bool) -> list[Deletion]:
+        planned = list(blob_cleanup.plan_deletions(blobs, needs.list_unneeded(blobs), needs.retained))
+        disk_bytes = shutil.disk_usage(self._worker_dir).total
+        return planned if is_urgent else blob_cleanup.trim_cache(blobs, planned, disk_bytes, SystemClock().wall())
+
+    async def _delete(self, choose: Callable[[_Needs, Blobs], list[Deletion]]) -> list[Deletion]:
+        async with self._lock:
+            if (needs := await self._settle()) is None or not choose(needs, self.blobs):
+                return []
+            if not await self._needed.refresh() or (needs := await self._settle()) is None:
+                return []
+            deleted = await asyncio.to_thread(self._files.delete, partial(choose, needs))
+            await self.scan()
+            return deleted
+
+    async def _settle(self) -> _Needs | None:
+        """End the leases of the uploads that the leader now lists, and date the images that it no longer lists."""
+        await self.scan()
+        if (needs := self._get_needs()) is None:
+            return None
+        before, self._settled, blobs, now = self._settled or needs, needs, self.blobs, SystemClock().wall()
+        old, new = (each.retained | each.optional.keys() for each in (before, needs))
+        self.displaced &= needs.optional.keys()
+        listed = {
+            key for key in blob_cleanup.list_image_blobs(blobs, needs.current | (new - old)) if blobs[key].is_leased
+        }
+        dropped = {key for key in old - new if key in blobs and not blobs[key].is_leased}
+        if listed or dropped:
+            await asyncio.to_thread(self._files.set_times, listed | (dropped & before.current), blobs, now)
+            # A superseded version is less likely to return than an unused upload, or the image of a removed service.
+            await asyncio.to_thread(
+                self._files.set_times, dropped - before.current, blobs, now - blob_cleanup.OLD_AFTER_S
+            )
+            await self.scan()
+        return needs
+
+    def _get_needs(self) -> _Needs | None:
+        if (listed := self._needed.get()) is None:
+            return None
+        previous_count = len(listed.rollback) - listed.optional_count
+        current = set(map(get_store_key, (*listed.current, *self._task_images()))) - {""}
+        retained = current.union(map(get_store_key, listed.rollback[:previous_count]))
+        older = ((get_store_key(image), image) for image in reversed(listed.rollback[previous_count:]))
+        return _Needs(listed, current, retained, {key: image for key, image in older if key not in retained})

@@ -1,0 +1,130 @@
+"""Derives the images that the cluster needs from everything that can still start a task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
+from swarmbus.dispatcher.core.permissions.images import list_service_images
+from swarmbus.kit.features import load_parts
+from swarmbus.kit.messages.needed_images import NeededImageList
+from swarmbus.kit.messages.session import RETAINED_IMAGES_MAX
+from swarmbus.kit.model.ids import ResourceId, ServiceId
+from swarmbus.kit.model.objects import Resource, Service, Task
+from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import StoreView
+
+NAME_LENGTH_MAX: Final = 512
+"""No registry has an image with a longer name."""
+LIST_BYTES_MAX: Final = 3 << 20
+"""Keeps the list within one heartbeat reply."""
+
+
+class _ServiceImages(NamedTuple):
+    current: tuple[str, ...]
+    previous: tuple[str, ...]
+    older: tuple[str, ...]
+
+
+class NeededImageIndex:
+    """Computes the list on demand, and examines only the objects that have changed since the last time."""
+
+    def __init__(self, view: StoreView) -> None:
+        self._view = view
+        self._changed_services = set(view.services)
+        self._changed_resources = set(view.resources)
+        self._services: dict[ServiceId, _ServiceImages] = {}
+        self._records: dict[ResourceId, list[RecordedImages]] = {}
+        self._list: NeededImageList | None = None
+        self.stores: dict[ServiceId, bool] = {}
+        """The services of the image stores as of ``get_list``, each with whether it stores the images of stacks."""
+
+    def on_store_event(self, event: ObjectChangeEvent) -> None:
+        changed = event.object
+        if isinstance(changed, Service):
+            self._changed_services.add(changed.id)
+        elif isinstance(changed, Resource):
+            self._changed_resources.add(changed.id)
+        elif isinstance(changed, Task) and (event.old is None or event.new is None or changed.status.state.terminal):
+            self._changed_services.add(changed.service_id)
+
+    def get_list(self) -> NeededImageList:
+        while self._changed_services:
+            self._update_service(self._changed_services.pop())
+        while self._changed_resources:
+            self._update_resource(self._changed_resources.pop())
+        if self._list is None:
+            self._list = self._build_list()
+        return self._list
+
+    def list_retained_images(self) -> tuple[str, ...]:
+        """Return the list for an agent of version 0.4.0."""
+        listed = self.get_list()
+        return tuple(filter(is_in_builtin_registry, (*listed.current, *listed.rollback)))[:RETAINED_IMAGES_MAX]
+
+    def _update_service(self, service_id: ServiceId) -> None:
+        before = self._services.pop(service_id, None), self.stores.pop(service_id, None)
+        if (service := self._view.services.get(service_id)) is not None:
+            self._services[service_id] = _find_service_images(self._view, service)
+            if isinstance(kind := classify_system_task(service.spec), ImageStore | StackImageStore):
+                self.stores[service_id] = isinstance(kind, StackImageStore)
+        if before != (self._services.get(service_id), self.stores.get(service_id)):
+            self._list = None
+
+    def _update_resource(self, resource_id: ResourceId) -> None:
+        before, resource = self._records.pop(resource_id, None), self._view.resources.get(resource_id)
+        if resource and (found := [x for part in load_parts(RulesPart) for x in part.list_recorded_images(resource)]):
+            self._records[resource_id] = found
+        if before != self._records.get(resource_id):
+            self._list = None
+
+    def _build_list(self) -> NeededImageList:
+        services = self._services.values()
+        records = sorted((each for found in self._records.values() for each in found), reverse=True)
+        current = {image for each in services for image in each.current}
+        current.update(image for each in records if each.is_active for _, image in each.images)
+        previous = {image for each in services for image in each.previous}
+        previous.update(self._find_previous_versions(records))
+        older = sorted(image for each in services for image in each.older)
+        older += (image for each in records for _, image in each.images)
+        ordered = dict.fromkeys((*sorted(current), *sorted(previous), *older))
+        size, listed = 0, []
+        for image in (each for each in ordered if 0 < len(each) <= NAME_LENGTH_MAX and each.isascii()):
+            size += len(image) + 3
+            if size <= LIST_BYTES_MAX:
+                listed.append(image)
+        rollback = tuple(each for each in listed if each not in current)
+        return NeededImageList(
+            current=tuple(each for each in listed if each in current),
+            rollback=rollback,
+            is_complete=size <= LIST_BYTES_MAX,
+            optional_count=sum(each not in previous for each in rollback),
+            has_cluster_store=False in self.stores.values(),
+            has_stack_store=True in self.stores.values(),
+        )
+
+    def _find_previous_versions(self, newest_first: Iterable[RecordedImages]) -> Iterator[str]:
+        """Yield each service's last image that worked, apart from the one that it has now."""
+        found = set()
+        for name, image in (pair for each in newest_first if each.has_worked for pair in each.images):
+            service = self._view.find_service_by_name(name)
+            if name not in found and (service is None or service.spec.task.container.image != image):
+                found.add(name)
+                yield image
+
+
+def _find_service_images(view: StoreView, service: Service) -> _ServiceImages:
+    image = service.spec.task.container.image
+    versions = [each for each in list_service_images(service.spec) if each != image]
+    current, previous = {image}, set(versions[:1])
+    if service.previous_spec is not None:
+        (previous if get_canary_status(service) is None else current).add(service.previous_spec.task.container.image)
+    by_version = {number: each.task.container.image for number, each in view.get_spec_versions(service.id).items()}
+    if not current.issuperset(by_version.values()):
+        unfinished = (each for each in view.tasks_of_service(service.id).values() if not each.status.state.terminal)
+        current.update(by_version.get(each.spec_version, image) for each in unfinished)
+    return _ServiceImages(tuple(sorted(current)), tuple(sorted(previous)), tuple(versions[1:]))

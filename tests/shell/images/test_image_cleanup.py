@@ -1,0 +1,224 @@
+"""Tests which blobs an agent deletes and copies, with real stores and a scripted leader."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceRequest
+from swarmbus.addons.images.stack_store import StackBlobStore
+from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, BlobStore, StoreFull, lock_directory
+from swarmbus.agent.core.blob_cleanup import OLD_IMAGES_MAX
+from swarmbus.agent.core.cleanup import Retention
+from swarmbus.agent.shell import image_copies
+from swarmbus.agent.shell.image_stores import ImageStores
+from swarmbus.agent.shell.needed_images import NeededImages
+from swarmbus.kit.errors import DeadlineExceeded
+from swarmbus.kit.messages.needed_images import ImageInstructions, ImageReport, NeededImageList
+from swarmbus.kit.messages.session import HeartbeatReply
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.syntax.image_names import get_store_key
+from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.images.push import build_image_store_spec
+from tests.shell.images.test_stack_images import age, digest_of, upload
+from tests.support.components.image_nodes import ImageNode, served
+from tests.support.running import run_async
+from tests.support.waiting import eventually
+
+YEAR_S = 365 * 86400.0
+
+
+class Node:
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.store = BlobStore(directory / "volumes/images")
+        self.store.open()
+        self.tasks: list[str] = []
+        needed = NeededImages(SystemClock())
+        self.stores = ImageStores(directory, needed, lambda: self.tasks, AsyncMock())
+        self.copier = image_copies.ImageCopier(SystemClock(), needed, self.stores)
+        self.listed: NeededImageList | None = NeededImageList()
+        self.fetch: tuple[str, ...] = ()
+        self.is_cut_off = False
+        self.report = ImageReport()
+
+    async def send(self, report: ImageReport) -> HeartbeatReply:
+        if self.is_cut_off:
+            raise DeadlineExceeded("no reply")
+        self.report = report
+        images = self.listed and ImageInstructions(list_id=repr(self.listed), needed=self.listed, fetch=self.fetch)
+        return HeartbeatReply(period_s=60.0, images=images)
+
+    async def receive(self, listed: NeededImageList | None) -> None:
+        self.listed = listed
+        self.copier.on_heartbeat_reply(await self.send(self.report))
+
+    def add(self, name: str) -> str:
+        """Upload an image that shares a layer with every other one."""
+        config, *layers = (BlobDescriptor(self.store.put([x]), len(x)) for x in (name.encode(), b"shared"))
+        return f"127.0.0.1:4250/{name}:1@{self.store.put([encode_manifest(config, layers)])}"
+
+    async def collect(self, *, is_urgent: bool = True) -> frozenset[str]:
+        await self.stores.free_storage(Retention(is_urgent=is_urgent))
+        return self.stores.held
+
+
+def keys(*images: str) -> set[str]:
+    return set(map(get_store_key, images))
+
+
+def run(directory: Path, test: Callable[[Node], Awaitable[None]]) -> None:
+    async def scenario() -> None:
+        node = Node(directory)
+        async with TaskOwner("agent") as owner:
+            for work in (node.copier.report(node.send), node.copier.run(), node.stores.serve()):
+                owner.spawn("work", work)
+            await eventually((directory / SOCKET_DIRECTORY / "agent.sock").exists)
+            await node.receive(NeededImageList())
+            await test(node)
+
+    run_async(scenario())
+
+
+def test_urgent_cleanup_retains_needed_and_leased_images(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        current, previous, older, running, _ = map(node.add, "abcde")
+        node.store.put([b'{"schemaVersion":2,"config":' + b"[" * 100_000])
+        age(node.store, YEAR_S)
+        node.tasks.append(running)
+        await node.receive(NeededImageList(current=(current,), rollback=(previous, older), optional_count=1))
+        assert await node.collect() == keys(current, previous, older, running)
+        assert len(node.store.list_digests()) == 9
+        fresh = node.add("fresh")
+        assert keys(fresh) < await node.collect()
+
+    run(tmp_path, test)
+
+
+def test_layer_of_unfinished_upload_outlives_unneeded_image(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        node.add("old")
+        age(node.store, YEAR_S)
+        node.store.lease_blob(digest_of(b"shared"))
+        await node.collect()
+        assert node.store.list_digests() == [digest_of(b"shared")]
+
+    run(tmp_path, test)
+
+
+@pytest.mark.parametrize("doubt", ["earlier leader", "truncated", "not restored", "listed since", "cut off"])
+def test_nothing_is_deleted_unless_leader_confirms_list(tmp_path: Path, doubt: str) -> None:
+    async def test(node: Node) -> None:
+        image = node.add("shop")
+        age(node.store, YEAR_S)
+        node.is_cut_off = doubt == "cut off"
+        node.listed = {
+            "truncated": NeededImageList(is_complete=False),
+            "not restored": NeededImageList(has_cluster_store=False),
+            "listed since": NeededImageList(current=(image,)),
+        }.get(doubt)
+        assert await node.collect() == keys(image)
+
+    run(tmp_path, test)
+
+
+def test_deployments_leave_bounded_cache_that_retains_unused_upload(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        pushed, listed = node.add("pushed"), NeededImageList()
+        age(node.store, 7 * 86400)
+        for number in range(OLD_IMAGES_MAX + 6):
+            listed = NeededImageList(current=(node.add(f"v{number}"),), rollback=listed.current)
+            await node.receive(listed)
+            assert keys(pushed, *listed.current, *listed.rollback) <= await node.collect(is_urgent=False)
+        assert len(node.stores.held) == OLD_IMAGES_MAX + 3
+        assert await node.collect() == keys(*listed.current, *listed.rollback)
+
+    run(tmp_path, test)
+
+
+def test_older_releases_make_way_only_for_whole_image_that_then_fits(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        images = tuple(map(node.add, "abcd"))
+        age(node.store, YEAR_S)
+        await node.receive(NeededImageList(current=images[:1], rollback=images[1:], optional_count=2))
+        request = SpaceRequest(missing_bytes=1, is_whole_image=True)
+        for other in (
+            SpaceRequest(missing_bytes=1),
+            replace(request, missing_bytes=1 << 40),
+            replace(request, own_stacks=("*",)),
+        ):
+            assert not await node.stores.free_space_for(other)
+        assert [await node.stores.free_space_for(request) for _ in range(3)] == [["d:1"], ["c:1"], []]
+        assert node.stores.held == keys(*images[:2])
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("shutil.disk_usage", Mock(return_value=Mock(free=0)))
+        run(tmp_path, test)
+
+
+def test_stack_at_image_quota_displaces_images_only_of_stacks_that_share_it(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        limit, request = 4 * STACK_BLOB_BYTES_MIN, AgentSocket(tmp_path).request_space
+        shop, first, second = (
+            StackBlobStore(
+                tmp_path / "stack-images", stack, shared_with=pattern, limit_bytes=limit, request_space=request
+            )
+            for stack, pattern in (("shop", ""), ("pr-1", "pr-*"), ("pr-2", "pr-*"))
+        )
+        for store in (shop, first):
+            image = f"127.0.0.1:4252/pr-1/web@{await asyncio.to_thread(upload, store, b'old')}"
+            age(store, YEAR_S)
+        older = NeededImageList(rollback=(image,), optional_count=1)
+        for listed, layer, remaining in (
+            (NeededImageList(), bytes(limit + 1), 3),
+            (NeededImageList(rollback=(image,)), b"new", 3),
+            (older, b"new", 0),
+        ):
+            await node.receive(listed)
+            with pytest.raises(StoreFull, match=r"the images of pr-\* are limited"):
+                await asyncio.to_thread(upload, second, layer)
+            assert len(first.list_digests()) == remaining
+        await asyncio.to_thread(upload, second, b"new")
+        assert [len(each.list_digests()) for each in (shop, first, second)] == [3, 0, 3]
+
+    run(tmp_path, test)
+
+
+def test_agent_copies_image_and_replaces_corrupt_blob(tmp_path: Path) -> None:
+    source = ImageNode(tmp_path / "source", 0, SystemClock())
+    local = ImageNode(tmp_path / "volumes/images", source.for_nodes.server_port, SystemClock())
+
+    async def test(node: Node) -> None:
+        node.store = source.store
+        image = node.add("shop").replace("4250", str(local.for_engine.server_port), 1)
+        invalid, layer = f"127.0.0.1:http/app@{digest_of(b'')}", local.store.directory / digest_of(b"shared")
+        node.fetch = (invalid, image)
+        await node.receive(NeededImageList(current=node.fetch))
+        await eventually(lambda: set(node.report.held) == keys(image))
+        layer.write_bytes(b"rotten")
+        await node.stores.remove_corrupt_blobs()
+        os.utime(layer.parent, (1, 1))  # File times are coarse.
+        await node.receive(node.listed)
+        await eventually(lambda: layer.exists() and layer.read_bytes() == b"shared")
+
+    with served(source.for_nodes, source.for_engine, local.for_nodes, local.for_engine):
+        run(tmp_path, test)
+
+
+def test_only_store_of_earlier_version_is_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(image_copies, "SERVER_START_S", 0.0)
+    entries = [Mock(task=Mock(id=name), controller=AsyncMock()) for name in ("old", "new")]
+    for entry in entries:
+        entry.spec, entry.machine.status.state = build_image_store_spec(), TaskState.RUNNING
+        (tmp_path / "process" / entry.task.id / "work").mkdir(parents=True)
+    with lock_directory(tmp_path / "process/new/work"):
+        run_async(image_copies.restart_evicting_stores(tmp_path, entries))
+    assert [each.controller.terminate.await_count for each in entries] == [1, 0]
