@@ -167,13 +167,13 @@ def test_cleanup_removes_replaced_builds_of_deployments(engine: DockerEngine, tm
         return list_ids(engine) - before
 
     async def scenario() -> None:
-        kept = list_ids(engine)
+        retained = list_ids(engine)
         async with node_on(engine, tmp_path / "state") as node:
             for version in "12":
-                kept |= build("mine", version)
+                retained |= build("mine", version)
                 latest = build("shop-web", version, "--label", f"{BUILD_LABEL}=shop-web")
                 await node.driver.free_storage(NOTHING)
-        assert list_ids(engine) == kept | latest
+        assert list_ids(engine) == retained | latest
 
     run_async(scenario())
 

@@ -65,7 +65,7 @@ def find_built_images(images: Mapping[str, EngineImage], *, is_containerd: bool)
     """Yield the IDs of the latest images that deployments built, and of the legacy builder's steps toward them."""
     labeled = [each for each in images.values() if each.built_as]
     for image in labeled:
-        if normalize_name(image.built_as) not in image.names:
+        if normalize_name(image.built_as.partition("@")[0]) not in image.names:
             continue
         bases = (each for each in labeled if each.built_as == image.built_as)
         if any(each.id == image.parent or (image.is_built_on(each) and image.layers != each.layers) for each in bases):

@@ -14,7 +14,10 @@ STANDALONE_LABEL: Final = "swarmbus.guest.id"
 ATTACHMENTS_LABEL: Final = "swarmbus.guest.places"
 """The label that describes a standalone container's network attachments."""
 BUILD_LABEL: Final = "swarmbus.build"
-"""The label of an image that a deployment built. Its value is the image's name on that engine."""
+"""The label of an image that a deployment built. Its value is ``NAME@CHECKSUM``.
+
+The checksum of the Dockerfile distinguishes a build with more steps from a user's image that inherited the label.
+"""
 GLIBC_LABEL: Final = "swarmbus.glibc"
 """The engine label with the version of a node's glibc, which determines the compiled packages that it can run.
 
