@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from types import TracebackType
 from typing import Self
 
@@ -63,3 +64,18 @@ class SmallDisk:
 
     def _resize(self, size_bytes: int) -> None:
         subprocess.run(["mount", "-o", f"remount,size={size_bytes}", str(self.directory)], check=True)
+
+
+@contextlib.contextmanager
+def loop_disk(directory: Path, size_bytes: int) -> Iterator[Path]:
+    """Mount an empty ext4 file system without blocks that are reserved for root."""
+    directory.mkdir(parents=True, exist_ok=True)
+    with NamedTemporaryFile(prefix="swarmbus-disk-") as image:  # The loop device keeps the deleted file open.
+        image.truncate(size_bytes)
+        subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", image.name], capture_output=True, check=True)
+        subprocess.run(["mount", "-o", "loop", image.name, directory], check=True)
+    try:
+        (directory / "lost+found").rmdir()
+        yield directory
+    finally:
+        subprocess.run(["umount", "-l", directory], check=True)
