@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 ORDER_INTERVAL_S = 0.25
+DISK_BYTES = 8_000_000_000
+LOW_DISK_FREE_BYTES = 400_000_000
+IMAGE_STORE = "worker/volumes/images"
+"""The path of the uploaded images in a node's state directory."""
 
 
 class Outcome(NamedTuple):
@@ -19,9 +23,10 @@ class Outcome(NamedTuple):
 
 
 class Cluster(Protocol):
-    """Three nodes, simulated or real. Commands go to the first, which never has the database."""
+    """Three nodes, simulated or real. Commands go to the first that is up. The first node never has the database."""
 
     nodes: Sequence[str]
+    state_directories: Sequence[Path]
     directory: Path
     stack_file: dict[str, Any]
     backup_destination: str
@@ -39,6 +44,9 @@ class Cluster(Protocol):
 
     async def build(self, version: int) -> None:
         """Make a version's image available to the nodes."""
+
+    def fill_disks(self) -> AbstractContextManager[None]:
+        """Leave every node with ``LOW_DISK_FREE_BYTES`` during the block."""
 
     async def power_off(self, node: str) -> None: ...
 

@@ -12,9 +12,10 @@ import random
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TypeVar
 
-from tests.reference.cluster import Cluster, now
+from tests.reference.cluster import IMAGE_STORE, Cluster, now
 from tests.reference.owner import REPAIRS, Owner, require_success
 from tests.reference.rules import GRACE_S, RECOVERY_S, Rule, Violation
 from tests.reference.stack_file import STACK, Habits
@@ -232,12 +233,7 @@ async def backup_and_restore(owner: Owner) -> None:
     backed_up_at, node = now(), await owner.find_database_node()
     await _back_up(owner)
     await owner.cluster.power_off(node)
-
-    async def is_reported() -> bool:
-        return f"node {node} is down" in (await owner.cluster.swarmctl("why")).stdout
-
-    if not await owner.inspector.wait(is_reported, RECOVERY_S):
-        raise Violation(Rule.DIAGNOSIS, f"`why` doesn't report that {node} is down")
+    await _wait_for_issue(owner, f"node {node} is down")
     owner.customer.confirm_loss(since=backed_up_at)
     await owner.run_valid("volume", "restore", "--force", owner.volume, may_interrupt=True)
     await owner.check_site(RECOVERY_S)
@@ -274,4 +270,90 @@ async def reboot(owner: Owner) -> None:
     node = owner.rng.choice(owner.cluster.nodes)
     await owner.cluster.power_off(node)
     await owner.cluster.power_on(node)
+    await owner.check_site(RECOVERY_S)
+
+
+# -- uploaded images
+
+
+async def _upload_application(owner: Owner, name: str, *, replicas: int) -> None:
+    """Deploy a new version of another application from its source. Without replicas, only the stores have it."""
+    (directory := owner.cluster.directory / name).mkdir(exist_ok=True)
+    (directory / "content").write_bytes(owner.rng.randbytes(10_000))
+    command = ["sh", "-c", "test -s content && exec sleep 1000000"]
+    service = {"x-driver": "process", "build": name, "command": command, "deploy": {"replicas": replicas}}
+    file = owner.write_file(f"{name}.yaml", json.dumps({"services": {"app": service}}).encode())
+    await owner.run_valid("stack", "deploy", "--no-environment", "--stable", "1s", "-c", file, name)
+
+
+async def _wait_for_issue(owner: Owner, pattern: str) -> None:
+    async def is_reported() -> bool:
+        return bool(re.search(pattern, (await owner.cluster.swarmctl("why")).stdout))
+
+    if not await owner.inspector.wait(is_reported, RECOVERY_S):
+        raise Violation(Rule.DIAGNOSIS, f"`why` doesn't report {pattern!r}")
+
+
+def _list_blobs(*state_directories: Path) -> set[str]:
+    return {blob.name for each in state_directories for blob in (each / IMAGE_STORE).glob("sha256:*")}
+
+
+@step
+async def disk_pressure(owner: Owner) -> None:
+    """Low disks lose a removed application's image, but not that of a stopped one, or of a previous version."""
+    directories = owner.cluster.state_directories
+    await _upload_application(owner, "blog", replicas=0)
+    await _upload_application(owner, "docs", replicas=1)
+    before = _list_blobs(*directories)
+    await _upload_application(owner, "trial", replicas=1)
+    unneeded = _list_blobs(*directories) - before
+    assert unneeded, "the upload stored nothing"
+
+    async def is_freed() -> bool:
+        return unneeded.isdisjoint(_list_blobs(*directories))
+
+    with owner.cluster.fill_disks():
+        await _upload_application(owner, "docs", replicas=1)
+        await owner.run_valid("stack", "rm", "trial")
+        await _wait_for_issue(owner, "disk")
+        if not await owner.inspector.wait(is_freed, RECOVERY_S):
+            raise Violation(Rule.UPTIME, "a low disk still has the image of a removed stack")
+        await owner.run_valid("stack", "rollback", "--stable", "1s", "docs")
+        await owner.run_valid("service", "scale", "blog_app=3")
+    await owner.run_valid("stack", "rm", "blog", "docs")
+    await owner.check_site()
+
+
+@step
+async def lost_first_node(owner: Owner) -> None:
+    """Upload an image to the first node alone, grow to three stores and managers, and then lose that node's host."""
+    cluster = owner.cluster
+    (first, *others), (own, *directories) = cluster.nodes, cluster.state_directories
+    await _upload_application(owner, "blog", replicas=0)  # Creates the image store.
+    await owner.run_valid("service", "update", "--constraint-add", f"node.hostname=={first}", "images")
+    before = _list_blobs(own)
+    await _upload_application(owner, "blog", replicas=0)
+    uploaded = _list_blobs(own) - before - _list_blobs(*directories)
+    assert uploaded, "the first node doesn't have the only copy"
+    await owner.run_valid("service", "update", "--constraint-rm", f"node.hostname=={first}", "images")
+
+    async def count_managers() -> int:
+        return len(re.findall("(?i)leader|\\breachable", (await cluster.swarmctl("node", "ls")).stdout))
+
+    async def is_redundant() -> bool:
+        return uploaded <= _list_blobs(*directories) and await count_managers() == len(cluster.nodes)
+
+    if had_one_manager := await count_managers() == 1:
+        await owner.run_valid("node", "promote", *others)
+    if not await owner.inspector.wait(is_redundant, RECOVERY_S):
+        raise Violation(Rule.UPTIME, "the cluster lacks three managers, or a second copy of the image")
+    await cluster.power_off(first)
+    await _wait_for_issue(owner, f"{first} is down")
+    await owner.check_site(RECOVERY_S)
+    await owner.run_valid("service", "scale", "blog_app=2")
+    await cluster.power_on(first)
+    await owner.inspector.wait(is_redundant, RECOVERY_S)
+    await owner.run_valid("stack", "rm", "blog")
+    for node in others if had_one_manager else ():
+        await owner.run_valid("node", "demote", node)
     await owner.check_site(RECOVERY_S)

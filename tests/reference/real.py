@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Coroutine
+import tempfile
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
-from tests.reference.cluster import Cluster, Outcome, now
+from tests.reference.cluster import DISK_BYTES, LOW_DISK_FREE_BYTES, Cluster, Outcome, now
 from tests.reference.edits import Year, play_year
 from tests.reference.rules import Violation
 from tests.reference.stack_file import PORT, SHOP, read_stack_file
@@ -18,6 +23,7 @@ from tests.support.hosts.debian_packages import ensure_installed
 from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.hosts.netns import unavailable_reason
 from tests.support.hosts.own_network import in_network
+from tests.support.hosts.small_disk import loop_disk
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.nodes.wired_swarm import READY_S, WiredSwarm
 from tests.support.paths import ROOT
@@ -49,13 +55,27 @@ def missing(*, containers: bool) -> str:
     return unavailable_reason() or missing_overlay_requirement() or runtime() or ensure_installed(PACKAGES)
 
 
+@contextmanager
+def fillable_disk() -> Iterator[Path]:
+    """Put the nodes and engines that the block creates on one disk, which ``RealCluster`` can fill."""
+    with (
+        tempfile.TemporaryDirectory(prefix="") as name,
+        loop_disk(Path(name), DISK_BYTES) as disk,
+        patch("tempfile.tempdir", name),
+    ):
+        yield disk
+
+
 class RealCluster:
     watch_s = 4.0
     time_scale = 2 * TIME_SCALE
     """Three hosts and their programs share this one."""
 
-    def __init__(self, hosts: EngineHosts | WiredSwarm, directory: Path, *, stack_file: str = "") -> None:
-        self._hosts = hosts
+    def __init__(
+        self, hosts: EngineHosts | WiredSwarm, directory: Path, *, stack_file: str = "", disk: Path | None = None
+    ) -> None:
+        self._hosts, self._disk = hosts, disk
+        self.state_directories = [node.state_dir for node in hosts.nodes]
         self._engines = hosts.engines if isinstance(hosts, EngineHosts) else []
         self._started_at: float | None = None
         self._transcript: list[str] = []
@@ -80,7 +100,8 @@ class RealCluster:
         return None, "\n".join(self._transcript)
 
     async def swarmctl(self, *arguments: str) -> Outcome:
-        command = (*SWARMCTL, "-s", self._hosts.nodes[0].control_socket, *arguments)
+        node = next((each for each in self._hosts.nodes if each.running), self._hosts.nodes[0])
+        command = (*SWARMCTL, "-s", node.control_socket, *arguments)
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, env=clean_environment(), **streams)
         try:
@@ -109,6 +130,13 @@ class RealCluster:
     async def build(self, version: int) -> None:
         for engine in self._engines:
             await asyncio.to_thread(engine.cli, "tag", "shop:1", f"shop:{version}")
+
+    @contextmanager
+    def fill_disks(self) -> Iterator[None]:
+        assert self._disk is not None, "create the hosts inside fillable_disk"
+        with tempfile.TemporaryFile(dir=self._disk) as ballast:
+            os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(self._disk).free - LOW_DISK_FREE_BYTES)
+            yield
 
     async def power_off(self, node: str) -> None:
         hosts = self._hosts

@@ -16,6 +16,9 @@ from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest.mock import patch
+
+from swarmbus.addons.images.space_requests import AgentSocket
 
 from swarmbus.agent.drivers import api
 from swarmbus.agent.drivers.api import TaskBundle
@@ -28,10 +31,14 @@ from swarmbus.client.client import Client
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.syntax.image_names import CLUSTER_IMAGES_PORT, is_in_builtin_registry, split_image
+from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 from tests.reference.cluster import Outcome
 from tests.reference.edits import Year, play_year
+from tests.reference.simulated_images import SimulatedStores, report_low_disks
 from tests.reference.stack_file import MISSPELLED_REPOSITORY, PORT, STACK, read_stack_file
-from tests.sim.native_tasks import NativeController, NativeTasks
+from tests.sim.loop import PARTY
+from tests.sim.native_tasks import NativeController, NativeTasks, Program
 from tests.sim.node import SimNode
 from tests.sim.run import play
 from tests.sim.volume_programs import ROWS, VolumePrograms, read_rows
@@ -234,6 +241,40 @@ class _Container(NativeController):
         return _FinishedCommand(0 if self._bundle.id in self._host.programs.servers else 2)
 
 
+class _Processes(NativeTasks):
+    """The simulator's ``process`` driver, with image stores and uploaded applications."""
+
+    def __init__(self, node: SimNode, program: Program, stores: SimulatedStores) -> None:
+        super().__init__(node, self._run)
+        self._other_program, self.stores = program, stores
+
+    async def _run(self, host: NativeTasks, bundle: TaskBundle) -> int:
+        if isinstance(classify_system_task(bundle.spec.task), ImageStore):
+            return await self.stores.serve(host, bundle)
+        if is_in_builtin_registry(bundle.container.image):
+            return await asyncio.Future()
+        return await self._other_program(host, bundle)
+
+    async def controller(self, bundle: TaskBundle, handle: api.Handle | None = None) -> NativeController:
+        is_store = isinstance(classify_system_task(bundle.spec.task), ImageStore)
+        uses_images = is_store or is_in_builtin_registry(bundle.container.image)
+        return (_ImageUser if uses_images else NativeController)(self, bundle)
+
+
+class _ImageUser(NativeController):
+    _host: _Processes
+
+    async def prepare(self) -> None:
+        image = self._bundle.container.image
+        if image and not self._host.stores.fetch_image(self._host.node, split_image(image)[2]):
+            raise api.Rejected(f"no node has the image {image}")
+        await super().prepare()
+
+    async def open_exec(self, command: api.Command) -> _FinishedCommand:
+        assert "fetch" in command.argv, f"the simulated store can't run {command.argv}"
+        return _FinishedCommand(int(not self._host.stores.fetch_image(self._host.node, command.argv[-1])))
+
+
 @dataclass
 class _FinishedCommand:
     code: int
@@ -251,13 +292,13 @@ class _FinishedCommand:
 class _Connection(asyncio.Transport):
     """A connection to a web server, for health checks and the HTTP check of a release."""
 
-    def __init__(self, protocol: asyncio.Protocol, server: _Server) -> None:
+    def __init__(self, protocol: asyncio.Protocol, handle: Callable[[str, str], Response]) -> None:
         super().__init__()
-        self._protocol, self._server, self._is_closing = protocol, server, False
+        self._protocol, self._handle, self._is_closing = protocol, handle, False
         protocol.connection_made(self)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        status, text = self._server.handle(*bytes(data).decode().split()[:2])
+        status, text = self._handle(*bytes(data).decode().split()[:2])
         self._protocol.data_received(f"HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n{text}".encode())
         self._protocol.eof_received()
 
@@ -286,6 +327,7 @@ class SimulatedCluster:
     backup_destination = "sftp://shop@backups.invalid/shop"
     watch_s = 6.0
     time_scale = 1.0
+    fill_disks = staticmethod(report_low_disks)
 
     def __init__(self, world: World, transcript: list[str]) -> None:
         self.world, self._transcript = world, transcript
@@ -295,25 +337,34 @@ class SimulatedCluster:
         self.second_writers, self.runs = self._programs.second_writers, self._programs.runs
         self.stack_file = read_stack_file("containers.yaml", first_node=self.nodes[0])
         self.stack_file["networks"] = {"default": {"driver": "bridge"}}  # The simulator has no overlay process.
+        self.state_directories = [node.directory for node in world.nodes.values()]
+        self._stores = SimulatedStores()
         copies = VolumePrograms(_UncheckedCopies())
         for node in world.nodes.values():
-            node.native = NativeTasks(node, copies.run)
+            node.native = _Processes(node, copies.run, self._stores)
             node.engine = _EngineDriver(_Engine(node, self._programs, self._ports))
         world.loop.create_connection = self._connect
 
     async def _connect(self, create_protocol: Callable[[], asyncio.Protocol], _: str, port: int, **__: Any) -> Any:
+        if port == CLUSTER_IMAGES_PORT:
+            protocol = create_protocol()
+            return _Connection(protocol, self._serve_blob), protocol
         task_id = next((each for each, number in self._ports.items() if number == port), "")
         if task_id not in self._programs.servers:
             raise ConnectionRefusedError(111, "Connection refused")
         protocol = create_protocol()
-        return _Connection(protocol, self._programs.servers[task_id]), protocol
+        return _Connection(protocol, self._programs.servers[task_id].handle), protocol
+
+    def _serve_blob(self, _: str, path: str) -> Response:
+        return 200 if self._stores.fetch_blob(PARTY.get().node, path.rpartition("/")[2]) else 404, ""
 
     async def swarmctl(self, *arguments: str) -> Outcome:
         group = swarmctl._find_command_group(list(arguments))
         command, rest = group.find_command(list(arguments[1:]))
         assert command is not None, f"there is no command {arguments}"
         flags = swarmctl._parse_arguments(build_command_parser(group, command), command.tail, rest)
-        node, stdout, stderr = self.world.managers[0], io.StringIO(), io.StringIO()
+        node = next((each for each in self.world.managers if each.up), self.world.managers[0])
+        stdout, stderr = io.StringIO(), io.StringIO()
         bus = MemoryBus(self.world.network, host=node.name, process="user")
         async with Client(str(node.directory / "control.sock"), bus=bus, clock=node.clock, ids=self._ids) as client:
             context = Context(client, CommandOutput(stdout, stderr), node.clock)
@@ -367,5 +418,6 @@ def run_scenario(
         await world.boot()
         await scenario(cluster)
 
-    result = play(seed, faults=(), story=story, make_world=lambda *rest: World(*rest, (), managers=1, workers=2))
+    with patch.object(AgentSocket, "request_space", return_value=[]):
+        result = play(seed, faults=(), story=story, make_world=lambda *rest: World(*rest, (), managers=1, workers=2))
     return result.failure, "\n".join(transcript)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.reference.edits import DATA_STEPS, Year
 from tests.reference.known_failures import JOB, check_year
-from tests.reference.real import RealCluster, missing
+from tests.reference.real import RealCluster, fillable_disk, missing
 from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.nodes.wired_swarm import WiredSwarm
 from tests.support.seeds import SEED
@@ -31,3 +31,11 @@ def test_reference_workload_survives_ordinary_edits_as_native_processes(tmp_path
         check_year(
             *RealCluster(hosts, tmp_path).play(Year(steps=["rotated_secret", *DATA_STEPS], habits=JOB, seed=SEED))
         )
+
+
+def test_uploaded_images_survive_disk_pressure_and_loss_of_first_node(tmp_path: Path) -> None:
+    if reason := missing(containers=False):
+        pytest.skip(reason)
+    year = Year(steps=["lost_first_node", "disk_pressure"], habits=JOB, seed=SEED)
+    with fillable_disk() as disk, WiredSwarm(tmp_path, 3) as hosts:
+        check_year(*RealCluster(hosts, tmp_path, disk=disk).play(year))
