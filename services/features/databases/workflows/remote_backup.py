@@ -250,7 +250,7 @@ async def _list_repositories(context: Context, database: Database, nodes: Sequen
     stores = {x.node_id for x in kinds if isinstance(x, BackupStore) and x.path == destinations.STORE_VOLUME}
     for name in filter(None, (database.name, get_former_name(database))):
         for job in reversed(_list_jobs(services, name)):
-            to, image = get_job_settings(job.spec).to, job.spec.task.container.image
+            to, image = get_job_settings(job.spec).to, await _ensure_job_image(context, database, job)
             found.setdefault((name, to), Repository(to, jobs.get_job_repository(job), image))
         for store in (_name_store(each) for each in nodes if each.id in stores):
             if (name, store.to) not in found:
@@ -369,9 +369,9 @@ async def _apply_job(context: Context, database: Database, remote: RemoteBackup,
     )
     for job in known:
         if _get_copied_volume(job) == volume and _read_destination(job) == remote:
-            if _update_job(job.spec, hooks, tags) == job.spec:
-                return job
-            return await client.services.update(job.id, lambda spec: _update_job(spec, hooks, tags))
+            image = await _ensure_job_image(context, database, job)
+            update = partial(_update_job, hooks=hooks, tags=tags, image=image)
+            return job if update(job.spec) == job.spec else await client.services.update(job.id, update)
     destination = destinations.parse_destination(remote.to, "--backup-to")
     image = await _ensure_restic(context, database.engine, database.instance.major_version)
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=True)
@@ -404,7 +404,7 @@ def _build_job(name: str, database: str, tags: CopyTags) -> ServiceSpec:
     return declare_system_task(spec, Backup(volume=key, repository=repository, keep=keep))
 
 
-def _update_job(spec: ServiceSpec, hooks: BackupOptions, tags: CopyTags) -> ServiceSpec:
+def _update_job(spec: ServiceSpec, hooks: BackupOptions, tags: CopyTags, image: str) -> ServiceSpec:
     """Return a job with other hooks and tags. It keeps the time since which its instance has served the name."""
     kind, variables = classify_system_task(spec), dict(each.partition("=")[::2] for each in spec.task.container.env)
     assert kind is not None, "the caller found the job by its kind"
@@ -412,7 +412,7 @@ def _update_job(spec: ServiceSpec, hooks: BackupOptions, tags: CopyTags) -> Serv
     variables[records.EXTRA_TAGS] = ",".join(
         replace(tags, since=stored.since, first_volume=stored.first_volume).format()
     )
-    container = replace(spec.task.container, env=tuple(map("=".join, variables.items())))
+    container = replace(spec.task.container, image=image, env=tuple(map("=".join, variables.items())))
     tagged = update_declaration(spec, replace(spec, task=replace(spec.task, container=container)), kind)
     return jobs.apply_backup_options(tagged, hooks, None, ())
 
@@ -452,6 +452,19 @@ async def _choose_valkey_destination(context: Context, database: Database, known
 
 def _name_store(node: Node) -> RemoteBackup:
     return RemoteBackup(to=f"{node.name or node.id}:{destinations.STORE_VOLUME}")
+
+
+async def _ensure_job_image(context: Context, database: Database, job: Service) -> str:
+    """Return an image with restic that the cluster has, because a job can outlive the nodes that stored its own.
+
+    If the upload fails, the job's image is returned, which may still be there.
+    """
+    try:
+        versions, major = ENGINE_VERSIONS[database.engine], database.instance.major_version
+        return await _ensure_restic(context, database.engine, major if major in versions else max(versions))
+    except SwarmError as error:
+        _warn(context, f"cannot upload the runtime of {job.name}: {error}")
+        return job.spec.task.container.image
 
 
 async def _ensure_restic(context: Context, engine: Engine, major_version: int) -> str:
