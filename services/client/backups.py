@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from msgspec import DecodeError
+from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection, RetryBudget
 from swarmbus.client.volumes import Volumes
@@ -20,6 +21,7 @@ from swarmbus.kit.messages.backup import (
 )
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.state.tables import Table, decode_object
 
 
@@ -60,10 +62,28 @@ class Backups:
             raise FailedPrecondition(
                 "the leader's version would start the backup's services with empty volumes: upgrade the managers"
             )
-        for part in parts:
+        for part in _with_image_stores_last(parts):
             request = RestoreRequest(objects=part.objects, at=part.at, has_local_volumes=part.has_local_volumes)
             written += (await self._connection.call(RESTORE, request)).written
         return written
+
+
+def _with_image_stores_last(parts: Iterable[BackupItem]) -> Iterator[BackupItem]:
+    """Once a store's service exists, nodes delete the images that no restored service needs."""
+    last = []
+    for part in parts:
+        if stores := tuple(filter(_is_image_store, part.objects)):
+            last.append(replace(part, objects=stores))
+        if others := tuple(each for each in part.objects if each not in stores):
+            yield replace(part, objects=others)
+    yield from last
+
+
+def _is_image_store(stored: StoredObject) -> bool:
+    with suppress(DecodeError):  # The leader reports an invalid object.
+        if stored.table == Table.SERVICE and isinstance(found := decode_object(Table.SERVICE, stored.object), Service):
+            return found.spec.task.container.command[: len(SERVE_IMAGES)] in {SERVE_IMAGES, SERVE_STACK_IMAGES}
+    return False
 
 
 def _needs_pin(stored: StoredObject) -> bool:

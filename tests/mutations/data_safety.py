@@ -11,7 +11,61 @@ def _bug(file: str, description: str, before: str, after: str, test: str) -> Pla
     )
 
 
+def _image_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
+    units = (f"tests/shell/images/test_image_cleanup.py::test_{test}",)
+    return Planted(description=description, file=f"services/agent/{file}", before=before, after=after, units=units)
+
+
 DATA_SAFETY = (
+    _image_bug(
+        "core/blob_cleanup.py",
+        "a shared layer is deleted with an unneeded image",
+        "not users[key] and ",
+        "",
+        "urgent_cleanup_retains_needed_and_leased_images",
+    ),
+    _image_bug(
+        "core/blob_cleanup.py",
+        "a layer is deleted during its upload",
+        " and not blobs[key].is_leased",
+        "",
+        "layer_of_unfinished_upload_outlives_unneeded_image",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "blobs are deleted with an unconfirmed list",
+        "not await self._needed.refresh() or (needs",
+        "(needs",
+        "nothing_is_deleted_unless_leader_confirms_list",
+    ),
+    _image_bug(
+        "shell/needed_images.py",
+        "blobs are deleted with a truncated list",
+        " and self._list.is_complete",
+        "",
+        "nothing_is_deleted_unless_leader_confirms_list",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "blobs are deleted before a cluster restore",
+        "listed.has_cluster_store",
+        "True",
+        "nothing_is_deleted_unless_leader_confirms_list",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "an upload displaces a previous version",
+        "len(listed.rollback) - listed.optional_count",
+        "0",
+        "older_releases_make_way_only_for_whole_image_that_then_fits",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "a rejected upload deletes older releases",
+        "[] if with_older and missing else taken",
+        "taken",
+        "older_releases_make_way_only_for_whole_image_that_then_fits",
+    ),
     Planted(
         description="unpacked files are freed while the needed images are unknown",
         file="services/agent/core/cleanup.py",

@@ -35,7 +35,7 @@ class SpaceRequest(Value, frozen=True, kw_only=True):
     own_stacks: tuple[str, ...] = ()
     """Patterns for the stacks that share the writer's limit. Empty for the cluster's own store."""
     is_whole_image: bool = False
-    """Whether the space is all that an upload needs, so that deleting older releases isn't in vain."""
+    """Whether the space completes an upload, so that deleting older releases isn't in vain."""
     blob: str = ""
     """The digest of the blob, for a download."""
 

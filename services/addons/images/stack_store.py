@@ -88,7 +88,9 @@ class StackBlobStore(BlobStore):
         for directory in self._root.iterdir():
             if stack := decode_stack_name(directory.name):
                 with suppress(FileNotFoundError):  # The agent removes empty directories.
-                    files = BlobStore(directory).list_file_sizes()
+                    store = BlobStore(directory)
+                    store.remove_stale_temp_files()
+                    files = store.list_file_sizes()
                     yield stack, sum(max(size, self.blob_bytes_min) for _, size, path in files if path != temp_file)
 
 

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 CACHE_SHARE: Final = 0.1
 """The fraction of the disk that unneeded images may use."""
+RECENT_IMAGES_MIN: Final = 5
+"""How many recent images may exceed that share, so that a large upload can wait for its service."""
 OLD_AFTER_S: Final = 30 * 86400.0
 OLD_IMAGES_MAX: Final = 5
 """How many unneeded images stay that are superseded, or haven't been needed for ``OLD_AFTER_S``."""
@@ -83,4 +85,5 @@ def trim_cache(blobs: Blobs, unneeded: list[Deletion], disk_bytes: int, now: flo
     excess = sum(blobs[key].size_bytes for each in unneeded for key in each.blobs) - int(disk_bytes * CACHE_SHARE)
     taken, _ = take_until_freed(unneeded, excess, lambda key: blobs[key].size_bytes)
     old = sum(blobs[each.key].modified_at <= now - OLD_AFTER_S for each in unneeded)
-    return unneeded[: max(len(taken), old - OLD_IMAGES_MAX)]
+    removable = max(old, len(unneeded) - RECENT_IMAGES_MIN)
+    return unneeded[: max(min(len(taken), removable), old - OLD_IMAGES_MAX)]

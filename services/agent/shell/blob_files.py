@@ -60,7 +60,7 @@ class BlobFiles:
         return chosen
 
     def set_times(self, keys: Iterable[str], scanned: Blobs, at: float) -> None:
-        """Set the modification time of blobs, which ends their leases, unless those were renewed after the scan."""
+        """Set the modification time of blobs, which releases their leases, unless those were renewed after the scan."""
         with self._lock():
             for key in keys:
                 with suppress(FileNotFoundError):

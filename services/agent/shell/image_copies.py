@@ -17,7 +17,7 @@ from swarmbus.kit.errors import DeadlineExceeded, SwarmError
 from swarmbus.kit.messages.needed_images import ImageReport, NeededImageList
 from swarmbus.kit.messages.session import HeartbeatReply
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.syntax.image_names import get_store_key, split_image
+from swarmbus.kit.model.syntax.image_names import encode_stack_name, get_store_key, parse_registry_host
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES
@@ -116,12 +116,11 @@ class ImageCopier:
 
 async def _request_blob(image: str, kind: str, key: str) -> None:
     """Read a blob from the node's store, which downloads and verifies it. Raises OSError or ValueError."""
-    registry, _, repository = split_image(image)[0].partition("/")
-    if not repository.isprintable() or " " in repository:
-        raise ValueError("the image's name is invalid")
+    registry, (stack, _, digest) = parse_registry_host(image), key.partition("/")
+    repository = encode_stack_name(stack) if stack else "images"
     reader, writer = await asyncio.open_connection(LOOPBACK, int(registry.partition(":")[2]))
     with closing(writer):
-        path = f"/v2/{repository}/{kind}/{key.partition('/')[2]}"
+        path = f"/v2/{repository}/{kind}/{digest}"
         writer.write(f"GET {path} HTTP/1.1\r\nHost: {registry}\r\nConnection: close\r\n\r\n".encode())
         start = b""
         while True:

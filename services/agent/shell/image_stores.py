@@ -8,15 +8,16 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import socket
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, TIMEOUT_S, AgentSocket, SpaceLimit, SpaceRequest
+from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceLimit, SpaceRequest
 from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN
 from swarmbus.agent.core import blob_cleanup
 from swarmbus.agent.core.blob_cleanup import Blobs, Deletion, get_key_stack
@@ -29,10 +30,11 @@ from swarmbus.kit.model.syntax.image_names import format_image, get_store_key
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.tasks import TaskOwner
 
 FIRST_VERIFICATION_S: Final = 6 * 3600.0
 VERIFICATION_INTERVAL_S: Final = 7 * 86400.0
+REQUEST_TIMEOUT_S: Final = 5.0
+REQUEST_BYTES_MAX: Final = 4096
 LISTEN_RETRY_S: Final = 10.0
 
 
@@ -133,25 +135,18 @@ class ImageStores:
         return names
 
     async def serve(self) -> None:
-        """Handle the requests of the stores' writers."""
-        directory = self._worker_dir / SOCKET_DIRECTORY
-        async with TaskOwner("image stores") as owner:
-
-            def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                owner.spawn("request", self._handle_request(reader, writer))
-
-            while True:
-                try:
-                    make_directory(directory.parent)
-                    make_directory(directory)
-                    directory.chmod(0o711)
-                    address = AgentSocket(self._worker_dir)
-                    with closing(await asyncio.start_unix_server(accept, address.path)):
-                        os.chmod(address.path, 0o666)  # noqa: S103 - the private parent directory limits access
-                        raise await owner.failed()
-                except OSError as error:
-                    self._log.warning("failed to listen for the image stores' requests", reason=str(error))
-                    await asyncio.sleep(LISTEN_RETRY_S)
+        """Handle the requests of the stores' writers, one at a time."""
+        while True:
+            try:
+                with socket.socket(socket.AF_UNIX) as listener:
+                    self._listen(listener)
+                    while True:
+                        await _wait_until_readable(listener)
+                        with suppress(BlockingIOError), listener.accept()[0] as connection:
+                            await self._handle_request(connection)
+            except OSError as error:
+                self._log.warning("failed to listen for the image stores' requests", reason=str(error))
+                await asyncio.sleep(LISTEN_RETRY_S)
 
     async def verify_periodically(self) -> None:
         await asyncio.sleep(FIRST_VERIFICATION_S)
@@ -168,12 +163,26 @@ class ImageStores:
             except OSError as error:
                 self._log.warning("failed to verify an image blob", blob=key, reason=str(error))
 
-    async def _handle_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _listen(self, listener: socket.socket) -> None:
+        directory = self._worker_dir / SOCKET_DIRECTORY
+        make_directory(directory.parent)
+        make_directory(directory)
+        directory.chmod(0o711)
+        address = AgentSocket(self._worker_dir)
+        Path(address.path).unlink(missing_ok=True)
+        listener.bind(address.path)
+        os.chmod(address.path, 0o666)  # noqa: S103 - the private parent directory limits access
+        listener.settimeout(0)
+        listener.listen()
+
+    async def _handle_request(self, connection: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        connection.settimeout(0)
         # After a failure, the writer finds too little space and reports that.
-        with closing(writer), suppress(OSError, ValueError, msgspec.DecodeError):
-            async with asyncio.timeout(TIMEOUT_S):
-                request = msgspec.json.decode(await reader.readline(), type=SpaceRequest)
-            writer.write(msgspec.json.encode(await self.free_space_for(request)) + b"\n")
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                request = msgspec.json.decode(await loop.sock_recv(connection, REQUEST_BYTES_MAX), type=SpaceRequest)
+            connection.sendall(msgspec.json.encode(await self.free_space_for(request)) + b"\n")
 
     async def _delete_for(self, request: SpaceRequest, wanted: int, *, with_older: bool) -> tuple[int, list[str]]:
         """Delete unneeded images, or else older releases if that frees enough. Return the bytes and the keys."""
@@ -197,7 +206,7 @@ class ImageStores:
 
     def _choose_unneeded(self, needs: _Needs, blobs: Blobs, *, is_urgent: bool) -> list[Deletion]:
         planned = list(blob_cleanup.plan_deletions(blobs, needs.list_unneeded(blobs), needs.retained))
-        disk_bytes = shutil.disk_usage(self._worker_dir).total
+        disk_bytes = min((shutil.disk_usage(root).total for root in self._files.list_roots()), default=0)
         return planned if is_urgent else blob_cleanup.trim_cache(blobs, planned, disk_bytes, SystemClock().wall())
 
     async def _delete(self, choose: Callable[[_Needs, Blobs], list[Deletion]]) -> list[Deletion]:
@@ -239,3 +248,13 @@ class ImageStores:
         retained = current.union(map(get_store_key, listed.rollback[:previous_count]))
         older = ((get_store_key(image), image) for image in reversed(listed.rollback[previous_count:]))
         return _Needs(listed, current, retained, {key: image for key, image in older if key not in retained})
+
+
+async def _wait_until_readable(listener: socket.socket) -> None:
+    """Unlike ``sock_accept``, this leaks no connection if it is canceled."""
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(listener)

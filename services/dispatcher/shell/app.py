@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.shell.audit import AuditReader
 from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
@@ -256,6 +257,9 @@ class DispatcherApp:
     def request_volume_removal(self, volume: LocalVolume) -> None:
         self._require_leader_term().agents.send_request(volume.node_id, volume.held)
 
+    def get_image_copies(self) -> ImageCopies | None:
+        return None if self._term is None else self._term.agents.images
+
     def outdated_gateways(self) -> Collection[NodeId]:
         return () if self._term is None else self._term.routing.outdated_gateways
 
@@ -272,6 +276,7 @@ class DispatcherApp:
             is_access_change_pending=term.routing.is_access_change_pending,
             rejections=term.planning.rejections.get_unexpired(now),
             disks=term.agents.disks,
+            image_copies=term.agents.images,
             traffic=term.intake.traffic,
             task_reports=term.intake.task_reports,
             autoscaler=term.planning.loop(AutoscaleLoop),

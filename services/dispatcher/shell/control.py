@@ -45,7 +45,7 @@ from swarmbus.dispatcher.shell.sign_ins import SignInApi
 from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerApi
 from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages import backup, control, diagnosis, idempotency, images, issues, volumes
 from swarmbus.kit.messages import extensions as extension_messages
 from swarmbus.kit.messages import networks as network_messages
@@ -71,7 +71,7 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
-from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.redaction import redact_cluster, without_payload, without_secrets
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -79,6 +79,10 @@ from swarmbus.kit.state.state import ObjectChangeEvent
 VOLUME_REMOVAL_RETRY_S = 1.0
 VOLUME_REMOVAL_TIMEOUT_S = 9.0
 """How long a request waits for a node to remove a volume."""
+
+COPY_WAIT_S = 8.0
+"""How long a drain waits for the node's images to be copied. It is shorter than a client's timeout."""
+COPY_POLL_S = 0.1
 
 
 class ControlApi:
@@ -132,9 +136,18 @@ class ControlApi:
         on.write(control.UPDATE_CLUSTER, handle_update_cluster, build_cluster_reply)
         on.read(control.LIST_NODES, handle_list_nodes)
         on.read(control.GET_NODE, lambda request: build_node_reply(object_lookup.find_node(state, request.ref)))
-        on.write(control.UPDATE_NODE, lambda request: nodes.update_node(state, request, leader.raft), build_node_reply)
         on.write(
-            control.REMOVE_NODE, lambda request: nodes.remove_node(state, request, leader.raft, on.now()), empty_reply
+            control.UPDATE_NODE,
+            lambda request: nodes.update_node(state, request, leader.raft, self._describe_drained_images(request)),
+            build_node_reply,
+            lambda request: _wait_for_copies(partial(self._describe_drained_images, request)),
+        )
+        on.write(
+            control.REMOVE_NODE,
+            lambda request: nodes.remove_node(
+                state, request, leader.raft, on.now(), self._describe_last_images(request.node_id)
+            ),
+            empty_reply,
         )
         on.table.on_call(control.LEAVE, self._handle_node_leave)
 
@@ -373,6 +386,17 @@ class ControlApi:
 
     # -- methods that need more than one read or write
 
+    def _describe_last_images(self, node: str, *, is_drain: bool = False) -> str:
+        if (copies := self._requests.leader.get_image_copies()) is not None:
+            with suppress(SwarmError):  # The request itself reports an unknown node.
+                node_id = object_lookup.find_node(self._state, node).id
+                return copies.describe_last_copies(node_id, self._requests.now(), is_drain=is_drain)
+        return ""
+
+    def _describe_drained_images(self, request: control.UpdateNodeRequest) -> str:
+        is_checked = request.spec.availability is Availability.DRAIN and not request.force
+        return self._describe_last_images(request.node_id, is_drain=True) if is_checked else ""
+
     async def _handle_node_leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
         """Drain the calling node, or remove it after it has stopped."""
         requests, state = self._requests, self._state
@@ -384,7 +408,11 @@ class ControlApi:
                 lambda: nodes.remove_stopped_node(state, node_id, request, requests.leader.raft, requests.now()),
             )
             return control.DepartReply(abandoned=abandoned, stranded=nodes.describe_directories_on_node(state, node_id))
-        await requests.change(context, lambda: nodes.drain_and_demote_node(state, node_id, requests.leader.raft))
+        images = partial(self._describe_last_images, node_id)
+        await _wait_for_copies(partial(images, is_drain=True))
+        await requests.change(
+            context, lambda: nodes.drain_and_demote_node(state, node_id, requests.leader.raft, images())
+        )
         node = state.nodes.get(node_id)
         is_manager = node is not None and node.role is Role.MANAGER
         return control.DepartReply(tasks=nodes.count_live_tasks(state, node_id), is_manager=is_manager)
@@ -528,3 +556,10 @@ class ControlApi:
         if deleted_id is None:
             raise NotFound(f"no current or deleted object matches {ref!r}")
         return deleted_id
+
+
+async def _wait_for_copies(describe_last_images: Callable[[], str]) -> None:
+    for _ in range(int(COPY_WAIT_S / COPY_POLL_S)):
+        if not describe_last_images():
+            return
+        await asyncio.sleep(COPY_POLL_S)

@@ -13,7 +13,7 @@ Two kinds of requests are serialized, because each could be valid alone but not 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
@@ -34,6 +34,7 @@ from swarmbus.dispatcher.core.planning.rejected_writes import why_too_large
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
@@ -121,6 +122,9 @@ class LeaderStateProvider(Protocol):
 
     def request_volume_removal(self, volume: LocalVolume) -> None:
         """Request that a node remove a local volume. Raises Unavailable if this manager isn't the leader."""
+
+    def get_image_copies(self) -> ImageCopies | None:
+        """Return the nodes that have each uploaded image. Only the leader has them."""
 
     def outdated_gateways(self) -> Collection[NodeId]:
         """Return the nodes whose gateways don't support access controls. Only the leader knows them."""
@@ -217,13 +221,16 @@ class RequestProcessor:
         method: Call[RequestT, ReplyT],
         evaluate: Callable[[RequestT], RequestResult],
         reply: Callable[[Any], ReplyT],
+        prepare: Callable[[RequestT], Awaitable[None]] | None = None,
     ) -> None:
-        """Register a write method.
+        """Register a write method. ``prepare`` runs before the caller's permissions are checked, and may only wait.
 
         ``evaluate`` returns the writes, and ``reply`` builds the reply from the resulting object.
         """
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
+            if prepare is not None:
+                await prepare(request)
             return reply(await self.change(context, lambda: evaluate(self._complete(context, request)), request))
 
         self.table.on_call(method, handle)

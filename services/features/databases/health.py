@@ -11,6 +11,7 @@ from swarmbus.features.databases.core.issues import (
     find_outage_issues,
     format_memory_command,
     list_report_remedies,
+    suggest_runtime_upload,
 )
 from swarmbus.features.databases.core.member_issues import describe_database
 
@@ -20,5 +21,6 @@ PART: Final = HealthPart(
     describe_service=describe_database,
     list_report_remedies=list_report_remedies,
     format_memory_command=format_memory_command,
+    suggest_image_upload=suggest_runtime_upload,
     suggest_database=suggest_detached_database,
 )

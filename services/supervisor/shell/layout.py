@@ -141,8 +141,8 @@ class Layout:
     def remove_node_state(self, former_id: NodeId | None = None) -> None:
         """Remove the node's state except for the data of volumes.
 
-        With ``former_id``, also leave the files by which a restored cluster recognizes this host. Raises
-        FailedPrecondition if the node is running.
+        With ``former_id``, also leave the files by which a restored cluster recognizes this host, and the images
+        of stacks. Raises FailedPrecondition if the node is running.
         """
         with self._lock:
             worker, retained = self.state_dir / "worker", {VOLUMES}
@@ -152,7 +152,7 @@ class Layout:
                 retained.add("cluster-volumes")
             if former_id is not None:
                 record_former_node_id(worker, former_id)
-                retained |= {FORMER_IDS, VOLUME_RECORDS}
+                retained |= {FORMER_IDS, VOLUME_RECORDS, "stack-images"}
             for path in (
                 *worker.glob("*"),
                 self._raft,

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceRequest
 from swarmbus.addons.images.stack_store import StackBlobStore
 from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, BlobStore, StoreFull, lock_directory
+from swarmbus.agent.core import blob_cleanup
 from swarmbus.agent.core.blob_cleanup import OLD_IMAGES_MAX
 from swarmbus.agent.core.cleanup import Retention
 from swarmbus.agent.shell import image_copies
@@ -222,3 +223,10 @@ def test_only_store_of_earlier_version_is_restarted(tmp_path: Path, monkeypatch:
     with lock_directory(tmp_path / "process/new/work"):
         run_async(image_copies.restart_evicting_stores(tmp_path, entries))
     assert [each.controller.terminate.await_count for each in entries] == [1, 0]
+
+
+def test_recent_uploads_may_exceed_cache_share() -> None:
+    blobs = {f"/{number}": blob_cleanup.Blob(30, number) for number in range(blob_cleanup.RECENT_IMAGES_MIN + 1)}
+    planned = list(blob_cleanup.plan_deletions(blobs, blobs, ()))
+    assert blob_cleanup.trim_cache(blobs, planned, 100, 10.0) == planned[:1]
+    assert blob_cleanup.trim_cache(blobs, planned, 100, YEAR_S) == planned

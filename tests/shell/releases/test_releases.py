@@ -283,6 +283,9 @@ def test_history_is_bounded_and_retains_its_images(run: Any) -> None:
             await blog.deploy(render(web=image), stable_s=0)
         assert [each.number for each in await blog.client.releases.list("blog")] == list(range(3, RELEASES_MAX + 3))
         assert set(NeededImageIndex(blog.state).list_retained_images()) == set(images[2:])
+        listed = NeededImageIndex(blog.state).get_list()
+        assert listed.rollback == tuple(reversed(images[2:-1]))
+        assert listed.optional_count == len(listed.rollback) - 1
 
     run(test)
 

@@ -119,6 +119,9 @@ class _Leader:
     def safe_mode(self) -> None:
         return None
 
+    def get_image_copies(self) -> None:
+        return None
+
     def outdated_gateways(self) -> tuple[()]:
         return ()
 

@@ -100,6 +100,9 @@ class _Leader:
     def planner_state(self) -> tuple[PlannerView, SchedulerState | None]:
         return self._swarm.planning.pending, None
 
+    def get_image_copies(self) -> None:
+        return None
+
     def outdated_gateways(self) -> tuple[NodeId, ...]:
         """There are no gateways."""
         return ()

@@ -15,8 +15,16 @@ from swarmbus.dispatcher.core.health.listing import list_object_issues
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.features.databases.cli.output import describe_new_database
 from swarmbus.features.databases.core import definitions, specs
-from swarmbus.features.databases.core.issues import UNFINISHED_S
-from swarmbus.features.databases.records import Database, EmptyOrigin, Engine, Operation, Origin, Unfinished
+from swarmbus.features.databases.core.issues import UNFINISHED_S, suggest_runtime_upload
+from swarmbus.features.databases.records import (
+    Database,
+    EmptyOrigin,
+    Engine,
+    Operation,
+    Origin,
+    RemoteBackup,
+    Unfinished,
+)
 from swarmbus.features.databases.runtimes.catalog import read_lock
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows import lifecycle, management, remote_backup
@@ -220,3 +228,18 @@ def test_confined_databases_without_stack_share_runtime() -> None:
     stacks = {definitions.get_image_stack(replace(each, stack="", is_confined=True)) for each in (DATABASE, OTHER)}
     assert len(stacks) == 1
     assert "" not in stacks
+
+
+def test_restore_and_update_upload_runtime_of_existing_backup_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost, uploaded = (f"127.0.0.1:4250/swarmbus-runtimes/valkey:9@sha256:{digit * 64}" for digit in "01")
+    monkeypatch.setattr(remote_backup, "ensure_runtime_image", AsyncMock(side_effect=[lost, uploaded, uploaded]))
+    monkeypatch.setattr(remote_backup, "list_remote_copies", listing := AsyncMock(return_value=[]))
+    cluster, database = Cluster(), replace(DATABASE, remote_backup=RemoteBackup(to="s3://storage.example/bucket"))
+    cluster.add(database)
+    cluster.run(lambda context: remote_backup.apply_backups(context, database))
+    cluster.run(lambda context: remote_backup.find_copies(context, database, "new", only_latest=True))
+    assert listing.await_args.args[1].image == uploaded
+    cluster.run(lambda context: remote_backup.apply_backups(context, database))
+    (job,) = (each for each in cluster.state.services.values() if each.spec.task.copies)
+    assert job.spec.task.container.image == uploaded
+    assert suggest_runtime_upload(cluster.state, job).text == "run `swarmctl db update shop_db`"

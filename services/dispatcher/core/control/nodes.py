@@ -48,7 +48,10 @@ def with_manager_status(node: Node, raft: RaftStatus | None) -> Node:
     return replace(node, manager_status=status)
 
 
-def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | None) -> RequestResult:
+def update_node(
+    view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | None, last_images: str = ""
+) -> RequestResult:
+    """``last_images`` names the images that no node could serve after this update."""
     node = find_node(view, request.node_id)
     check_version("node", node, request.version)
     reject(validate_node_spec(request.spec))
@@ -65,6 +68,11 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     if losses:
         hint = "wait for the other slots to recover, or accept the outage: swarmctl node drain --force"
         raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
+    if last_images:
+        raise FailedPrecondition(
+            f"node {node.name or node.id} has the last copy of the image {last_images}: try again once another node "
+            f"has copied it, or accept that tasks can't download it: swarmctl node drain --force {node.name or node.id}"
+        )
     fresh = replace(node, spec=request.spec, manager_status=None)
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
@@ -82,7 +90,9 @@ def _count_managers(view: StoreView) -> int:
     return sum(node.spec.desired_role is Role.MANAGER for node in view.nodes.values())
 
 
-def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | None) -> RequestResult:
+def drain_and_demote_node(
+    view: StoreView, node_id: NodeId, raft: RaftStatus | None, last_images: str = ""
+) -> RequestResult:
     """Return the write that drains and demotes a node that is about to leave the cluster."""
     node = find_node(view, node_id)
     if node.spec.desired_role is Role.MANAGER:
@@ -98,6 +108,8 @@ def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | N
     if directories := describe_directories_on_node(view, node.id):
         remedy = _suggest_finishing_move(view, node) or _MOVE_DIRECTORIES_HINT
         raise FailedPrecondition(f"node {node.name or node.id} has the data in {directories}: {remedy}")
+    if last_images:
+        raise FailedPrecondition(f"node {node.name or node.id} {_describe_lost_images(last_images)}")
     spec = replace(node.spec, availability=Availability.DRAIN, desired_role=Role.WORKER)
     if node.spec == spec:
         return RequestResult(ops=(), obj=node)
@@ -139,7 +151,14 @@ def remove_stopped_node(
     return remove_node(view, RemoveNodeRequest(node_id=node_id, force=True), raft, now), lost
 
 
-def _describe_data_lost_with_node(view: StoreView, node: Node, volume_hint: str) -> Iterator[str]:
+def _describe_lost_images(images: str) -> str:
+    return (
+        f"has the last copy of the image {images}: keep it running and active until another node has a copy, or use "
+        "--force and deploy again"
+    )
+
+
+def _describe_data_lost_with_node(view: StoreView, node: Node, last_images: str, volume_hint: str) -> Iterator[str]:
     """Yield the data that the cluster would lose with a node, each with its remedy."""
     remedy = _suggest_finishing_move(view, node)
     if lost := describe_volumes_lost_with_node(view, node.id):
@@ -148,6 +167,8 @@ def _describe_data_lost_with_node(view: StoreView, node: Node, volume_hint: str)
         yield f"{backups}{_ABANDON_BACKUPS_HINT}"
     if directories := describe_directories_on_node(view, node.id):
         yield f"has the data in {directories}: {remedy or _MOVE_DIRECTORIES_HINT}"
+    if last_images:
+        yield _describe_lost_images(last_images)
 
 
 def describe_directories_on_node(view: StoreView, node_id: NodeId) -> str:
@@ -165,7 +186,9 @@ def count_live_tasks(view: StoreView, node_id: NodeId) -> int:
     return sum(not is_standalone_container_task(view, task) for task in live)
 
 
-def remove_node(view: StoreView, request: RemoveNodeRequest, raft: RaftStatus | None, now: float) -> RequestResult:
+def remove_node(
+    view: StoreView, request: RemoveNodeRequest, raft: RaftStatus | None, now: float, last_images: str = ""
+) -> RequestResult:
     """Return the writes that remove a node, revoke its access, and mark its tasks as orphaned.
 
     With ``request.force``, a manager that is down can be removed, unless the quorum depends on it. It then loses its
@@ -176,7 +199,11 @@ def remove_node(view: StoreView, request: RemoveNodeRequest, raft: RaftStatus | 
     """
     node = find_node(view, request.node_id)
     name = node.name or node.id
-    losses = [] if request.force else list(_describe_data_lost_with_node(view, node, ", which --force abandons"))
+    losses = (
+        []
+        if request.force
+        else list(_describe_data_lost_with_node(view, node, last_images, ", which --force abandons"))
+    )
     more = "".join(f"; it {loss}" for loss in losses)
     member = find_raft_member(raft, node.id)
     if member is not None:
@@ -191,7 +218,8 @@ def remove_node(view: StoreView, request: RemoveNodeRequest, raft: RaftStatus | 
         raise FailedPrecondition(f"node {name} is ready: stop it first, or use --force{more}")
     if losses:
         raise FailedPrecondition(
-            f"node {name} " + "; it ".join(_describe_data_lost_with_node(view, node, f": {_ABANDON_VOLUMES_HINT}"))
+            f"node {name} "
+            + "; it ".join(_describe_data_lost_with_node(view, node, last_images, f": {_ABANDON_VOLUMES_HINT}"))
         )
     ops: list[Op] = [build_remove_op(node)]
     if view.cluster is not None and node.certificate.public_key:

@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
 from swarmbus.dispatcher.core.metrics.traffic import TrafficHistory
 from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
+from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
@@ -54,6 +55,8 @@ class IssueContext:
     """The writes that the store rejected. Only the leader has them."""
     disks: Mapping[NodeId, Sequence[DiskUsage]] = field(default_factory=dict)
     """The disk space that each node reported. Only the leader has it."""
+    image_copies: ImageCopies | None = None
+    """The nodes that have each uploaded image. Only the leader has them."""
     traffic: TrafficHistory | None = None
     """The services' recent HTTP responses. Only the leader has them."""
     task_reports: TaskReports | None = None

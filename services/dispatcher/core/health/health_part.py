@@ -52,6 +52,8 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
     format_memory_command: Callable[[Service, str], Remedy] = lambda service, size: NO_REMEDY
     """Returns the command that sets the memory limit of a service that the feature manages."""
+    suggest_image_upload: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY
+    """Returns the advice that uploads a service's image again, if the feature supplies that image."""
     was_job_rolled_back: Callable[[IssueContext, Service], bool] = lambda context, service: False
     """Returns whether a one-time service's stack was rolled back after its last change, which left it as it was."""
 

@@ -149,6 +149,8 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> Remedy:
     losses = [f"the last copy of {volumes}"] if volumes else []
     if get_volume_protection().describe_data_on_node(view, node.id):
         losses.append("the backups that it stores")
+    if context.image_copies and (images := context.image_copies.describe_last_copies(node.id, context.now)):
+        losses.append(f"the last copy of the image {images}")
     if not losses:
         needs_force = member is not None or describe_volumes_lost_with_node(view, node.id)
         return suggest(f"{start}run ", swarmctl("node rm", *(["--force"] if needs_force else []), name))

@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.health.context import (
 )
 from swarmbus.dispatcher.core.health.firewalls import find_firewall_issues
 from swarmbus.dispatcher.core.health.health_part import HealthPart, get_system_task_health
+from swarmbus.dispatcher.core.health.images import find_image_issues
 from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnose_overrunning_job
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
@@ -54,6 +55,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.legacy_text import get_status_reason
@@ -68,6 +70,8 @@ from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 def find_service_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     view, about, checks = context.view, f"service {service.name}", get_system_task_health(service)
     yield from checks.find_issues(context, service)
+    if not belongs_to_command(service):
+        yield from find_image_issues(context, service)
     if service.spec.task.copies is not None or is_one_off(service.spec):
         return  # The command that started a move, a restore, or ``swarmctl run`` reports on its task.
     for finding in why_write_rejected(view, service, context.rejections):

@@ -12,12 +12,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.kit.messages.needed_images import ImageInstructions, ImageReport, NeededImageList
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.model.syntax.image_names import get_store_key, parse_registry_host, split_image
+from swarmbus.kit.model.syntax.image_names import format_image, get_store_key, parse_registry_host, split_image
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView
 
@@ -33,6 +34,8 @@ class CopyShortage(NamedTuple):
     """An image that too few nodes can serve."""
 
     image: str
+    store: str
+    """The name of the store's service."""
     since: float
     serving: frozenset[NodeId]
     unavailable: frozenset[NodeId]
@@ -42,6 +45,7 @@ class CopyShortage(NamedTuple):
 
 
 class _StoreNodes(NamedTuple):
+    name: str
     assigned: frozenset[NodeId]
     serving: frozenset[NodeId]
     is_known: bool
@@ -96,12 +100,14 @@ class ImageCopies:
         self._update(now)
         return self._shortages.get(get_store_key(image)) if self._shortages else None
 
-    def list_last_copies(self, node: NodeId, now: float) -> Iterator[CopyShortage]:
-        """Yield the current images that a node has, and that no other node can serve."""
-        for image in self._update(now).current:
-            found = self._shortages.get(get_store_key(image))
-            if found and found.serving <= {node} and node in found.serving | found.unavailable:
-                yield found
+    def describe_last_copies(self, node: NodeId, now: float, *, is_drain: bool = False) -> str:
+        """Name the current images that a node has, and that no other node can serve.
+
+        A drain deletes nothing, so it matters only if the node serves an image that another node could take over.
+        """
+        found = filter(None, (self._shortages.get(get_store_key(image)) for image in self._update(now).current))
+        last = (each for each in found if each.serving <= {node} and node in each.serving | each.unavailable)
+        return format_name_list({format_image(x.image) for x in last if not is_drain or (x.serving and x.candidates)})
 
     def _update(self, now: float) -> NeededImageList:
         listed = self.index.get_list()
@@ -133,7 +139,7 @@ class ImageCopies:
                 is_same = known and (known.serving, bool(known.candidates)) == (serving, bool(candidates))
                 since = known.since if known and is_same else now
                 self._shortages[key] = CopyShortage(
-                    image, since, serving, frozenset(holders[key] - serving), candidates
+                    image, store.name, since, serving, frozenset(holders[key] - serving), candidates
                 )
             if serving if store.is_known else self._reports_due_at is None:
                 willing = [x for x in store.serving - serving if x in self._held and key not in self._declined[x]]
@@ -150,8 +156,9 @@ class ImageCopies:
                     assigned.add(node.id)
                     if task.status.state is TaskState.RUNNING:
                         serving.add(node.id)
-            nodes = _StoreNodes(frozenset(assigned), frozenset(serving), serving <= self._held.keys())
-            for port in self._view.services[service_id].spec.endpoint.ports:
+            service = self._view.services[service_id]
+            nodes = _StoreNodes(service.name, frozenset(assigned), frozenset(serving), serving <= self._held.keys())
+            for port in (each for each in service.spec.endpoint.ports if each.name == "engines"):
                 yield f"127.0.0.1:{port.published_port}", nodes
 
 

@@ -78,6 +78,16 @@ def format_memory_command(service: Service, size: str) -> Remedy:
     return NO_REMEDY if database is None else swarmctl("db update", database.name, "--memory", size)
 
 
+def suggest_runtime_upload(view: StoreView, service: Service) -> Remedy:
+    """Return the command that uploads the runtime of a database's server, archiver, or backup job."""
+    if (copied := service.spec.task.copies) is not None:
+        database = definitions.find_database_by_volume(view.services.values(), copied.name)
+    else:
+        server = view.find_service_by_name(service.name.removesuffix(definitions.ARCHIVER_SUFFIX))
+        database = definitions.read_database(server or service)
+    return NO_REMEDY if database is None else suggest("run ", swarmctl("db update", database.name))
+
+
 def find_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     if not DEFINITION.is_set(service.spec):
         return
