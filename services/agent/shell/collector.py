@@ -57,6 +57,9 @@ class DiskCollector:
             await asyncio.sleep(PAUSE_S)
             await self._due.wait()
 
+    async def refresh_list(self) -> None:
+        await self._needed.refresh()
+
     async def free_space(self) -> None:
         """Free everything that can be freed."""
         await self.collect(is_urgent=True)

@@ -86,6 +86,7 @@ class StorageReporter:
                 await asyncio.sleep(PAUSE_FACTOR * (self._clock.monotonic() - self._started_at))
 
     async def respond(self, connection: Connection, question: StorageQuestion) -> None:
+        await self._collector.refresh_list()  # The user may have removed a service a moment ago.
         storage = await (self.prune() if question.prunes else self.measure())
         with suppress(SwarmError):  # The user may have stopped waiting.
             await connection.call(REPORT_STORAGE, StorageResult(question_id=question.question_id, storage=storage))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.status.node_conditions import are_inodes_exhausted, are_inodes_low, is_disk_full, is_disk_low
+from swarmbus.kit.model.status.disk_space import are_inodes_exhausted, are_inodes_low, is_disk_full, is_disk_low
 from swarmbus.kit.model.value import Value
 
 

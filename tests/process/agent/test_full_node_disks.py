@@ -1,9 +1,9 @@
-"""Tests that if one node's disk is full, a deployed application runs on the other node and its update isn't rolled
-back.
-"""
+"""Tests deployments to nodes whose disks are small or full."""
 
 from __future__ import annotations
 
+import json
+import os
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -54,6 +54,25 @@ def test_tasks_are_rescheduled_to_node_with_disk_space(tmp_path: Path, full: str
             assert f"{full} not enough disk space on this node for shop" in output
         for node in swarm.nodes.values():
             node.stop()
+
+
+def test_small_disk_takes_many_deployments_and_node_df_shows_its_usage(tmp_path: Path) -> None:
+    (source_dir := tmp_path / "shop").mkdir()
+    (source_dir / "stack.yaml").write_text(STACK.replace("replicas: 4", "replicas: 1"))
+    with ExitStack() as disks, BridgedHosts(1) as cables, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        node = swarm.node("n1")
+        node.remote_api, node.wrapper = f"{cables.address(0)}:4242", cables.wrapper(0)
+        disks.enter_context(SmallDisk(node.state_dir, 160 << 20))
+        node.start()
+        for _ in range(9):
+            (source_dir / "data").write_bytes(os.urandom(12 << 20))
+            deploy(node, source_dir)
+        assert "FREEABLE" in node.swarmctl("node", "df", "self")
+        (pruned,) = json.loads(node.swarmctl("node", "df", "--prune", "--json"))
+        sizes = {each["kind"]: each["used_bytes"] >> 20 for each in pruned["disks"][0]["categories"]}
+        assert (sizes["applications"], sizes["task_files"], sizes["volumes"]) == (12, 12, 0)
+        assert running_counts(node)["n1"] == 1
+        node.stop()
 
 
 def deploy(node: SwarmNode, source_dir: Path) -> None:

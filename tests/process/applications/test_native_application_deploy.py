@@ -92,7 +92,7 @@ def test_source_directory_runs_on_every_node(pair: tuple[SwarmNode, SwarmNode], 
     assert lines_after_greeting(first, "goodbye built") == ["written", "changed"]
     for node in pair:
         trees_dir = node.state_dir / "worker" / "programs" / "trees"
-        assert len(list(trees_dir.glob("*.json"))) == 3
+        assert len(list(trees_dir.glob("*.json"))) in {2, 3}, "only the failed version may be freed"
         assert not [path for path in trees_dir.rglob("words.sh") if "more" in path.read_text()]
 
 

@@ -37,14 +37,13 @@ from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import Availability, NodeState, Reachability
+from swarmbus.kit.model.status.disk_space import are_inodes_low, is_disk_low
 from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
 from swarmbus.kit.model.status.issues import get_issue_rank
 from swarmbus.kit.model.status.node_conditions import (
     NodeCondition,
-    are_inodes_low,
     find_blocking_condition,
     get_node_conditions,
-    is_disk_low,
     is_engine_down,
 )
 from swarmbus.kit.model.status.node_status_messages import (
