@@ -25,6 +25,7 @@ _CANDIDATE = re.compile(
 OTHER_PROGRAMS = {
     "agent/drivers/docker/devices.py",
     "agent/drivers/docker/images.py",
+    "agent/drivers/docker/owned_images.py",
     "agent/drivers/docker/task.py",
     "cli/doctor/sandbox.py",
     "cli/framework/parser.py",
