@@ -603,6 +603,13 @@ class NoSpace(Rejected):
     The replacement task is scheduled on another node, and a rolling update in progress continues.
     """
 
+    missing_bytes = 0
+    """How much more space the task needs, if that is known."""
+
+    def with_missing_bytes(self, size_bytes: float) -> NoSpace:
+        self.missing_bytes = int(size_bytes)
+        return self
+
 
 class Failed(DriverError):
     """The task exited or never became ready."""

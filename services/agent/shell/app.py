@@ -124,6 +124,7 @@ class AgentApp(DeferredReadinessMixin):
         self._sockets = TaskSockets(TaskFileStore.of(settings.state_dir), self._leases.send, self._find_task)
         self.tasks = TaskRunner(
             sockets=self._sockets,
+            free_space=self._free_space_for_task,
             firewall=self._firewall,
             log_archive=LogArchive(settings, runtime.clock),
             clock=runtime.clock,
@@ -167,6 +168,9 @@ class AgentApp(DeferredReadinessMixin):
             stored_images=self._image_stores.list_stored_images,
             is_low=self._disks.check_low,
         )
+
+    async def _free_space_for_task(self, image: str, missing_bytes: int) -> bool:
+        return await self._image_stores.free_space_for_task(image, missing_bytes)
 
     def _list_stores(self) -> dict[str, SupportsCleanup]:
         return {**self._drivers.get_caching_drivers(), "the image stores": self._image_stores}

@@ -26,11 +26,13 @@ from swarmbus.agent.shell.blob_files import BlobFiles
 from swarmbus.agent.shell.needed_images import NeededImages
 from swarmbus.kit.messages.needed_images import NeededImageList
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.syntax.image_names import format_image, get_store_key
+from swarmbus.kit.model.syntax.image_names import find_image_stack, format_image, get_store_key
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
 
+UNPACK_FACTOR: Final = 3
+"""An engine needs about this many times the size of an image's blobs to pull it."""
 FIRST_VERIFICATION_S: Final = 6 * 3600.0
 VERIFICATION_INTERVAL_S: Final = 7 * 86400.0
 REQUEST_TIMEOUT_S: Final = 5.0
@@ -133,6 +135,19 @@ class ImageStores:
         if names:
             self._log.warning("deleted the images of older releases to free disk space", images=" ".join(names))
         return names
+
+    async def free_space_for_task(self, image: str, missing_bytes: int) -> bool:
+        """Delete older releases if that makes a task's files fit. Return whether any were deleted."""
+        if not missing_bytes and (key := get_store_key(image)) in self.held:
+            size = sum(self.blobs[each].size_bytes for each in blob_cleanup.list_image_blobs(self.blobs, {key}))
+            missing_bytes = UNPACK_FACTOR * size - shutil.disk_usage(self._worker_dir).free
+        stacks = tuple(filter(None, [find_image_stack(image)]))
+        request = SpaceRequest(missing_bytes=missing_bytes, own_stacks=stacks, is_whole_image=True)
+        try:
+            return missing_bytes > 0 and bool(await self.free_space_for(request))
+        except OSError as error:
+            self._log.warning("failed to free disk space for a task", reason=str(error))
+            return False
 
     async def serve(self) -> None:
         """Handle the requests of the stores' writers, one at a time."""

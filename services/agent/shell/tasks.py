@@ -12,7 +12,7 @@ This module contains no decision logic. Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 
@@ -109,12 +109,14 @@ class TaskRunner:
         copies: VolumeCopyContext,
         log_archive: LogArchive,
         sockets: TaskSockets,
+        free_space: Callable[[str, int], Awaitable[bool]],
     ) -> None:
         """Create the task runner.
 
         ``volume_path`` returns a cluster volume's path on this node. ``on_finished`` is called when a task finishes or is
         removed. ``on_mount`` is called when a task with mounts changes state, because it may have created a volume.
-        ``on_change`` is called after each of a task's events.
+        ``on_change`` is called after each of a task's events. ``free_space`` gets the image and the missing bytes of a
+        task that doesn't fit, and returns whether to try again.
         """
         self._clock = clock
         self._owner = owner
@@ -132,6 +134,7 @@ class TaskRunner:
         self.start_confirmation = TaskStartGate()
         self._copies = copies
         self._sockets = sockets
+        self._free_space = free_space
         self.log_archive = log_archive
         self._log = Log("tasks")
         self._worker = worker.AssignmentTracker()
@@ -511,6 +514,13 @@ class TaskRunner:
         except (NoSuchDriver, TemplateError) as error:
             return self._handle_missing_controller(entry, operation, error)
         except Exception as error:  # noqa: BLE001 - a driver bug must fail only the task, not the node
+            is_preparing = operation is DriverOperation.PREPARE
+            if (
+                is_preparing
+                and isinstance(error, api.NoSpace)
+                and await self._free_space(task.container.image, error.missing_bytes)
+            ):
+                return OperationFailed("freeing disk space", retry_after_s=0.0)
             event = error_to_event(error, operation)
             if event is None:
                 self._log.crash("driver crashed", error, task=entry.task.id, driver=task.driver, verb=operation.value)

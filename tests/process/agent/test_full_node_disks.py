@@ -58,20 +58,20 @@ def test_tasks_are_rescheduled_to_node_with_disk_space(tmp_path: Path, full: str
 
 def test_small_disk_takes_many_deployments_and_node_df_shows_its_usage(tmp_path: Path) -> None:
     (source_dir := tmp_path / "shop").mkdir()
-    (source_dir / "stack.yaml").write_text(STACK.replace("replicas: 4", "replicas: 1"))
+    (source_dir / "stack.yaml").write_text(STACK)
     with ExitStack() as disks, BridgedHosts(1) as cables, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
         node = swarm.node("n1")
         node.remote_api, node.wrapper = f"{cables.address(0)}:4242", cables.wrapper(0)
         disks.enter_context(SmallDisk(node.state_dir, 160 << 20))
         node.start()
-        for _ in range(9):
+        for _ in range(7):  # The last uploads fit, but their tasks need the space of older releases.
             (source_dir / "data").write_bytes(os.urandom(12 << 20))
             deploy(node, source_dir)
         assert "FREEABLE" in node.swarmctl("node", "df", "self")
         (pruned,) = json.loads(node.swarmctl("node", "df", "--prune", "--json"))
         sizes = {each["kind"]: each["used_bytes"] >> 20 for each in pruned["disks"][0]["categories"]}
-        assert (sizes["applications"], sizes["task_files"], sizes["volumes"]) == (12, 12, 0)
-        assert running_counts(node)["n1"] == 1
+        assert (sizes["applications"], sizes["task_files"], sizes["volumes"]) == (12, 48, 0)
+        assert running_counts(node)["n1"] == 4
         node.stop()
 
 

@@ -157,7 +157,9 @@ def test_older_releases_make_way_only_for_whole_image_that_then_fits(tmp_path: P
             replace(request, own_stacks=("*",)),
         ):
             assert not await node.stores.free_space_for(other)
-        assert [await node.stores.free_space_for(request) for _ in range(3)] == [["d:1"], ["c:1"], []]
+        assert await node.stores.free_space_for(request) == ["d:1"]
+        assert [await node.stores.free_space_for_task(images[0], 1) for _ in range(2)] == [True, False]
+        assert not await node.stores.free_space_for(request)
         assert node.stores.held == keys(*images[:2])
 
     with pytest.MonkeyPatch.context() as patch:

@@ -143,9 +143,10 @@ def test_task_frees_space_before_it_is_rejected(tmp_path: Path) -> None:
             node.finished.add(version)
         for replica in "123":
             await node.prepare(replica, node.images["e"])
-        with pytest.raises(NoSpace):
+        with pytest.raises(NoSpace) as rejected:
             await node.prepare("4", node.images["e"])
-        assert shutil.disk_usage(node.state_dir).free > SIZE / 2, "the partial copy must be deleted"
+        assert 0 < rejected.value.missing_bytes < SIZE
+        assert shutil.disk_usage(node.state_dir).free > SIZE / 2, "no partial copy may remain"
 
     with SmallDisk(tmp_path / "state", 5 * SIZE):
         run_on_node(tmp_path, scenario)

@@ -52,6 +52,7 @@ from swarmbus.agent.drivers.process.unpack_checks import (
     UnpackLimitTracker,
     check_unpacked_directory,
 )
+from swarmbus.agent.drivers.space_meter import BLOCK_BYTES
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
@@ -64,6 +65,8 @@ if TYPE_CHECKING:
 
 RESERVED_SHARE: Final = 0.05
 """An application from a stack's part of the image store isn't unpacked into this last fraction of the disk."""
+HEADROOM_SHARE, HEADROOM_BYTES = 0.02, 16 << 20
+"""Other files leave the lesser of these free, because Raft exits if the disk is full even for a moment."""
 _STACK_TREE_PREFIX: Final = "stack-"
 DOWNLOAD_TIMEOUT_S: Final = 330.0
 """Timeout for a download from the node's registry, which can spend up to five minutes finding a blob on other nodes."""
@@ -221,6 +224,15 @@ class AppCache(ImageCache):
         """
         can_link = os.geteuid() == 0 and user is not None and user.uid != 0
         top = self._entries / tree
+        if shutil.disk_usage(directory).free < self._limits[0].size_bytes:
+            paths = (Path(folder, each) for folder, _, files in os.walk(top) for each in files)
+            size = sum(
+                each.lstat().st_blocks * BLOCK_BYTES
+                for each in paths
+                if not (can_link and _is_worth_linking(top, each))
+            )
+            if size > MEGABYTE:  # A small application must start even on an almost full disk.
+                check_free_space(directory, size, "the task's copy of its application")
         for folder, folders, files in os.walk(top):
             target_dir = directory / Path(folder).relative_to(top)
             for each in folders:
@@ -270,10 +282,9 @@ class AppCache(ImageCache):
             missing = [each for each in dict.fromkeys(layers) if not self._layer_path(each, source).exists()]
             total = sum(source.sizes[each] for each in missing)
             temp_bytes = sum(sorted((source.sizes[each] for each in missing), reverse=True)[:PARALLEL_LAYERS])
-            disk = shutil.disk_usage(self._layers_dir)
-            if (free := max(0, disk.free - (disk.total * RESERVED_SHARE if source.stack else 0))) < total + temp_bytes:
-                space = f"{total / MEGABYTE:.0f} MB in {self._layers_dir.parent}, but only {free / MEGABYTE:.0f} MB are free"
-                raise NoSpace(f"not enough disk space on this node for {source.display_name}: it needs {space}")
+            check_free_space(
+                self._entries.parent, total, source.display_name, temp_bytes=temp_bytes, for_stack=bool(source.stack)
+            )
             downloaded_bytes = 0
             with ThreadPoolExecutor(PARALLEL_LAYERS, "pieces") as several:
                 unpacked = several.map(
@@ -445,6 +456,19 @@ class RegistryRepository:
                 return json.load(file)
             except (ValueError, RecursionError):
                 return None
+
+
+def check_free_space(
+    directory: Path, size_bytes: int, name: str, *, temp_bytes: int = 0, for_stack: bool = False
+) -> None:
+    """Raise NoSpace unless files of this size fit, along with temporary ones."""
+    disk = shutil.disk_usage(directory)
+    free = disk.free - (disk.total * RESERVED_SHARE if for_stack else min(disk.total * HEADROOM_SHARE, HEADROOM_BYTES))
+    if max(0, free) < size_bytes + temp_bytes:
+        needed = size_bytes if free < size_bytes else size_bytes + temp_bytes
+        space = f"{needed / MEGABYTE:.0f} MB in {directory}, but only {max(0, free) / MEGABYTE:.0f} MB are free"
+        error = NoSpace(f"not enough disk space on this node for {name}: it needs {space}")
+        raise error.with_missing_bytes(size_bytes + temp_bytes - free + 1)
 
 
 def _decode_record(record: bytes) -> CachedAppDirectories:

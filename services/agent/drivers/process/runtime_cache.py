@@ -18,7 +18,6 @@ from __future__ import annotations
 import hashlib
 import os
 import platform
-import shutil
 import signal
 import stat
 import subprocess
@@ -41,9 +40,9 @@ from swarmbus.agent.drivers.process.app_cache import (
     MEGABYTE,
     PARALLEL_APPS,
     PARALLEL_LAYERS,
-    RESERVED_SHARE,
     ProgressCallback,
     RegistryRepository,
+    check_free_space,
 )
 from swarmbus.agent.drivers.process.image_cache import PARTIAL_PREFIX, ImageCache
 from swarmbus.agent.drivers.process.unpack_checks import Limits, UnpackLimitTracker, check_unpacked_directory
@@ -176,11 +175,8 @@ class RuntimeCache(ImageCache):
                 f"cannot install {source.display_name}: the path {prefix} is longer than {PREFIX_BYTES_MAX} bytes; "
                 "give the node a shorter --state-dir"
             )
-        disk = shutil.disk_usage(self._directory)
-        free = max(0, disk.free - (disk.total * RESERVED_SHARE if source.stack else 0))
-        if free < (needed := SPACE_FACTOR * sum(each.size_bytes for each in runtime.packages)):
-            space = f"{needed / MEGABYTE:.0f} MB in {self._directory}, but only {free / MEGABYTE:.0f} MB are free"
-            raise NoSpace(f"not enough disk space on this node for {source.display_name}: it needs {space}")
+        needed = SPACE_FACTOR * sum(each.size_bytes for each in runtime.packages)
+        check_free_space(self._directory, needed, source.display_name, for_stack=bool(source.stack))
 
     @contextmanager
     def _create_staging_directory(self) -> Iterator[Path]:

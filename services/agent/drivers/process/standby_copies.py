@@ -18,6 +18,7 @@ import stat
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from swarmbus.agent.drivers.api import NoSpace
 from swarmbus.agent.drivers.process.app_cache import AppCache
 from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.agent.taskd.records import User
@@ -87,7 +88,7 @@ class StandbyCopies:
             remove_tree(str(copy.path))
             copy.path.mkdir(mode=0o700)
             self._apps.copy_app_to_task_directory(copy.path, copy.tree, copy.user)
-        except OSError:
+        except (OSError, NoSpace):
             remove_tree(str(copy.path))  # The disk may be full. The next task then copies the files itself.
             return False
         return self._apps.cached_directory_path(copy.tree).is_dir()
