@@ -53,7 +53,11 @@ async def _fetch_diagnosis(context: Context, ref: str) -> WhyReply:
         if (listed := await _find_listed_issues(context, ref)) is None:
             raise
         return listed
-    return (await _find_listed_issues(context, ref) if reply.noun == "stack" else None) or reply
+    if reply.noun != "stack" or (listed := await _find_listed_issues(context, ref)) is None:
+        return reply
+    # Another object has the stack's name, as the user that deploys it often does. Neither hides the other's issues.
+    issues = {issue.key: issue for issue in (*reply.issues, *listed.issues)}
+    return replace(reply, noun=reply.noun if listed.noun == "credential" else listed.noun, issues=(*issues.values(),))
 
 
 async def _find_listed_issues(context: Context, ref: str) -> WhyReply | None:

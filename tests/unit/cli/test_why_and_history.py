@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.events import format_event_line
 from swarmbus.cli.subcommands.history import format_field_changes, format_transaction_lines
-from swarmbus.cli.subcommands.why import format_diagnosis
+from swarmbus.cli.subcommands.why import _fetch_diagnosis, format_diagnosis
 from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.messages.diagnosis import WhyReply
@@ -16,6 +20,7 @@ from swarmbus.kit.model.specs import Annotations, EndpointSpec, Placement, PortC
 from swarmbus.kit.model.status.issues import Issue, NearestMiss, PlacementFailure
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.state.tables import Table, encode_object
+from tests.support.running import run_async
 
 
 def test_why_command_shows_placement_failures_closest_node_and_suggested_fix() -> None:
@@ -89,3 +94,13 @@ def test_task_event_shows_task_name_and_actor() -> None:
     assert line.endswith("task  update  t  web.2  new, desired running  by user 0 on alpha")
     named = format_event_line(change, {NodeId("n"): "alpha"}, {}, for_script=False)
     assert named.endswith("by root on alpha")
+
+
+@pytest.mark.parametrize(("kind", "noun"), [("credential", "stack"), ("volume", "volume")])
+def test_why_shows_stack_issues_when_other_object_has_its_name(kind: str, noun: str) -> None:
+    own = Issue(kind="service", id="s", name="shop_web", stack="shop", severity="bad", text="down")
+    other = replace(own, kind=kind, name="shop", stack="")
+    client, stack = AsyncMock(), WhyReply(noun="stack", name="shop", issues=(own,), notes=("deploying",))
+    client.why.return_value, client.issues.list.return_value = stack, (own, other)
+    reply = run_async(_fetch_diagnosis(SimpleNamespace(client=client), "shop"))
+    assert reply == replace(stack, noun=noun, issues=(own, other))
