@@ -6,7 +6,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from swarmbus.features.alerts.records import WAIT_S, AlertFormat
+from swarmbus.features.alerts.records import WAIT_S, AlertFormat, is_monitor_address
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.spec.json import read_object_strictly
 from swarmbus.web.shell.context import HandlerContext, empty_response, json_response, read_json_body
@@ -40,7 +40,8 @@ class AlertHandlers:
             name, to, wait_s = body.get_str("name"), body.get_str("to"), body.get_float("wait", WAIT_S)
             payload_format = AlertFormat.HEARTBEAT if body.get_bool("heartbeat") else None
         await self._context.client.alerts.create(name, to, payload_format=payload_format, wait_s=wait_s)
-        return json_response({"answer": await self._context.client.alerts.test(name)}, status=201)
+        hint = {"suggests_heartbeat": True} if payload_format is None and is_monitor_address(to) else {}
+        return json_response({"answer": await self._context.client.alerts.test(name), **hint}, status=201)
 
     async def send_test_notification(self, request: web.Request) -> web.StreamResponse:
         return json_response({"answer": await self._context.client.alerts.test(request.match_info["name"])})

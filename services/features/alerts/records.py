@@ -160,12 +160,17 @@ def detect_receiver_format(address: str) -> AlertFormat | None:
         return AlertFormat.TEAMS
     if host == "api.telegram.org" or _TELEGRAM_PATH.fullmatch(path):
         return AlertFormat.TELEGRAM
-    is_uptime_kuma = "/api/push/" in path and "status=up" in url.query.split("&")
-    if is_uptime_kuma or (host == "hc-ping.com" and _HEALTHCHECKS_PATH.fullmatch(path)):
-        return AlertFormat.HEARTBEAT
     if host == "ntfy.sh":
         return AlertFormat.NTFY
     return AlertFormat.ALERTMANAGER_API if path.endswith("/api/v2/alerts") else None
+
+
+def is_monitor_address(address: str) -> bool:
+    """Return whether Healthchecks or Uptime Kuma counts a request to this address as a success."""
+    url = urlsplit(address)
+    if url.hostname == "hc-ping.com":
+        return _HEALTHCHECKS_PATH.fullmatch(url.path.rstrip("/")) is not None
+    return "/api/push/" in url.path and "status=up" in url.query.split("&")
 
 
 def is_discord_address(address: str) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.alerts.records import AlertFormat, detect_receiver_format
+from swarmbus.features.alerts.records import AlertFormat, detect_receiver_format, is_monitor_address
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from swarmbus.kit.model.typed_data.node_reports import LAST_DOWNTIME
@@ -25,10 +25,11 @@ PUSH = f"/api/push/{TOKEN}?status=up&msg=OK&ping="
 CHECK = "https://hc-ping.com/00000000-0000-4000-8000-000000000000"
 
 
-def test_only_success_urls_are_detected_as_heartbeats() -> None:
-    assert detect_receiver_format(CHECK) is AlertFormat.HEARTBEAT
-    assert detect_receiver_format(f"{CHECK}/fail") is None
-    assert detect_receiver_format("https://example.org/api/push/abc?status=down") is None
+def test_only_success_urls_are_monitors_and_none_implies_heartbeats() -> None:
+    assert detect_receiver_format(CHECK) is None
+    assert is_monitor_address(CHECK)
+    assert not is_monitor_address(f"{CHECK}/fail")
+    assert not is_monitor_address("https://example.org/api/push/abc?status=down")
 
 
 def test_heartbeat_is_sent_every_minute_without_writes_while_leader_works() -> None:
@@ -36,8 +37,8 @@ def test_heartbeat_is_sent_every_minute_without_writes_while_leader_works() -> N
         async with alert_cluster() as swarm, http_receiver() as monitor:
             address = f"http://127.0.0.1:{monitor.port}{PUSH}"
             with pytest.raises(InvalidArgument, match="cannot filter"):
-                await swarm.client.alerts.create("alive", address, kinds=["node"])
-            await swarm.client.alerts.create("alive", address)
+                await swarm.client.alerts.create("alive", address, payload_format=AlertFormat.HEARTBEAT, kinds=["node"])
+            await swarm.client.alerts.create("alive", address, payload_format=AlertFormat.HEARTBEAT)
             swarm.server.issues, version = (NODE,), swarm.server.state.version
             await swarm.pass_time(300)
             swarm.server.issues = (replace(NODE, id=SAFE_MODE_ID),)
@@ -57,7 +58,9 @@ def test_heartbeat_is_sent_every_minute_without_writes_while_leader_works() -> N
 def test_failing_heartbeat_is_stored_once_and_has_no_backoff(status: str, body: str) -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as monitor:
-            await swarm.client.alerts.create("alive", f"http://127.0.0.1:{monitor.port}{PUSH}")
+            await swarm.client.alerts.create(
+                "alive", f"http://127.0.0.1:{monitor.port}{PUSH}", payload_format=AlertFormat.HEARTBEAT
+            )
             version = swarm.server.state.version
             for number in range(5):
                 monitor.status, monitor.response_body = status, f"{body} {number}"
@@ -74,13 +77,19 @@ def test_failing_heartbeat_is_stored_once_and_has_no_backoff(status: str, body: 
 
 
 def test_heartbeat_is_suggested_until_one_exists(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    def create_alert(name: str, path: str) -> str:
-        assert main(["-s", str(tmp_path / "c.sock"), "alert", "create", name, "--to", f"http://127.0.0.1{path}"]) == 0
+    def create_alert(name: str, path: str, *flags: str) -> str:
+        flags += ("--to", f"http://127.0.0.1{path}")
+        assert main(["-s", str(tmp_path / "c.sock"), "alert", "create", name, *flags]) == 0
         return capsys.readouterr().err
 
     with closing(ServedSocket(tmp_path / "c.sock")):
         assert "if the only manager fails" in create_alert("ops", "/")
-        assert create_alert("alive", PUSH).startswith("warning: "), "this server sends no test requests"
+        printed = create_alert("kuma", PUSH)
+        assert "in json format" in printed
+        assert "again with --format heartbeat" in printed
+        assert create_alert("alive", PUSH, "--format", "heartbeat").startswith("warning: "), (
+            "this server sends no test requests"
+        )
         assert "heartbeat" not in create_alert("chat", "/")
 
 
@@ -116,16 +125,33 @@ def test_downtime_is_sent_once_to_matching_alerts_despite_failure_and_new_leader
     run_async(scenario())
 
 
-def test_downtime_joins_resolution_of_down_node() -> None:
+@pytest.mark.parametrize("kind", [AlertFormat.JSON, AlertFormat.ALERTMANAGER, AlertFormat.ALERTMANAGER_API])
+def test_downtime_is_no_second_alert_for_down_node(kind: AlertFormat) -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
-            await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/")
+            await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", payload_format=kind)
             swarm.server.issues = (replace(NODE, id=next(iter(swarm.server.state.nodes))),)
             await swarm.pass_time(180)
             swarm.server.issues = ()
+            receiver.requests.clear()
             report_downtime(swarm, ended_after_s=1)
             await swarm.pass_time(180)
-            _, resolution = receiver.requests
-            assert len(json.loads(resolution.body)["over"]) == 2
+            (resolution,) = receiver.requests
+            if kind is AlertFormat.JSON:
+                assert [len(json.loads(resolution.body)[key]) for key in ("begun", "over", "notices")] == [0, 1, 1]
+            else:
+                assert b"was off" not in resolution.body
+
+    run_async(scenario())
+
+
+def test_unreported_downtime_fires_and_resolves_for_alertmanager_webhook() -> None:
+    async def scenario() -> None:
+        async with alert_cluster() as swarm, http_receiver() as receiver:
+            address = f"http://127.0.0.1:{receiver.port}/"
+            await swarm.client.alerts.create("ops", address, payload_format=AlertFormat.ALERTMANAGER)
+            report_downtime(swarm, ended_after_s=1)
+            await swarm.pass_time(300)
+            assert [json.loads(each.body)["status"] for each in receiver.requests] == ["firing", "resolved"]
 
     run_async(scenario())

@@ -19,7 +19,7 @@ from swarmbus.cli.framework.parser import (
     add_json_flag,
     add_repeatable_flag,
 )
-from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat
+from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat, is_monitor_address
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model import parsing
@@ -89,6 +89,12 @@ async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
         f"{alert.to} will be notified of issues that last longer than {format_duration(wait_s)}, in {alert.format} format. "
         f"To test delivery, run: swarmctl alert test {alert.name}"
     )
+    if not flags.format and is_monitor_address(to):
+        context.output.print_to_stderr(
+            "  hint: this address looks like a monitor that expects heartbeats; to send those instead, "
+            f"run `swarmctl alert rm {alert.name}`, and create the alert again with --format heartbeat"
+        )
+        return
     with suppress(SwarmError):  # The alert exists, so the command has succeeded.
         await _suggest_heartbeat(context)
 

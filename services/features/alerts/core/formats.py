@@ -102,6 +102,7 @@ def build_http_notification(
                     ),
                     "begun": [_issue_to_dict(issue) for issue in message.firing],
                     "over": [_issue_to_dict(issue) for issue in message.over],
+                    "notices": [_issue_to_dict(issue) for issue in message.notices],
                 }
             )
 
@@ -244,7 +245,8 @@ def _build_alertmanager_api_alerts(message: AlertNotification, cluster_name: str
     return [
         _build_alertmanager_alert(issue, cluster_name, now, _format_rfc3339(ends_at))
         for issues, ends_at in (
-            ((*message.firing, *message.repeated), now + ACTIVE_S),
+            # Alertmanager doesn't forward an alert that never fired. It expires a notice, which isn't repeated.
+            ((*message.firing, *message.repeated, *message.notices), now + ACTIVE_S),
             ((*message.superseded, *message.over), now),
         )
         for issue in issues

@@ -122,6 +122,8 @@ class AlertNotification(Struct, frozen=True, kw_only=True):
     """The earlier reports of firing issues that have become more severe. Alertmanager treats them as separate alerts."""
     reported_causes: tuple[Issue, ...] = ()
     """The root causes of firing issues that were already reported. The text starts with them."""
+    notices: tuple[Issue, ...] = ()
+    """Outages that are reported afterward, so they neither fire nor resolve."""
     announced: tuple[str, ...] = ()
     """The alert's new ``announced``, if the notification contains a notice."""
     is_short: bool = False
@@ -186,16 +188,20 @@ def plan_next_notification(
 
 
 def _add_notices(alert: Alert, message: AlertNotification, notices: Sequence[Issue]) -> AlertNotification:
-    """Add the new notices. If a node was reported as down, its notice waits for the resolution of that issue."""
+    """Add the new notices. If a node was reported as down, its notice only adds to the resolution of that issue."""
     down = {issue.id for issue in alert.notified if issue.kind == "node"} - {issue.id for issue in message.over}
     known = {each.id for each in notices}.intersection(alert.announced)
     if not (due := [each for each in notices if each.id not in known and each.object_id not in down]):
         return message
     message = replace(message, announced=(*sorted(known), *(each.id for each in due)))
-    if alert.format is AlertFormat.ALERTMANAGER_API:
-        # Alertmanager doesn't forward an alert that never fired. It expires this one, which isn't repeated.
+    if alert.format in {AlertFormat.ALERTMANAGER, AlertFormat.ALERTMANAGER_API}:
+        # In these formats, a notice is an alert of its own, which would report the same outage again.
+        returned = {issue.id for issue in message.over if issue.kind == "node"}
+        due = [each for each in due if each.object_id not in returned]
+    if alert.format is AlertFormat.ALERTMANAGER:
+        # A webhook's receiver expires nothing, so the notice fires, and is then resolved like any absent issue.
         return replace(message, firing=(*message.firing, *due))
-    return replace(message, over=(*message.over, *due))
+    return replace(message, notices=tuple(due))
 
 
 def _get_sort_key(tracked: TrackedIssue) -> tuple[object, ...]:
@@ -231,7 +237,7 @@ def mark_alert_delivered(alert: Alert, message: AlertNotification) -> Alert:
     for issue in message.over:
         reported.pop(issue.key, None)
     reported |= {issue.key: replace(issue, last_log_lines="", commands=()) for issue in message.firing}
-    notified = tuple(issue for issue in reported.values() if issue.id not in message.announced)
+    notified = tuple(reported.values())
     return replace(
         alert, notified=notified, announced=message.announced or alert.announced, problem="", failing_since=0.0
     )

@@ -56,7 +56,7 @@ def format_text(
     ``cluster_name`` is omitted if it is the default.
     """
     firing = list(order_by_cause((*message.reported_causes, *message.firing)))
-    resolved = list(order_by_cause(message.over))
+    resolved = list(order_by_cause((*message.over, *message.notices)))
     notification = TextNotification(
         title=_format_title([issue for issue, _ in firing or resolved], cluster_name, is_resolved=not firing),
         text=SHORT_TEXT,

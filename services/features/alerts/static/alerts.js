@@ -55,8 +55,9 @@ const createAlert = submitHandler(refresh, async ({ name, to, wait }) => {
   toast("Sending a test…");
   const address = to.includes("@") && !to.includes(":") ? `mailto:${to.trim()}` : to.trim();
   const timing = wait === "heartbeat" ? { heartbeat: true } : { wait: Number(wait) };
-  await request("POST", "/ui/alerts", { name, to: address, ...timing });
-  toast(`Sent a test notification to ${name}`);
+  const reply = await request("POST", "/ui/alerts", { name, to: address, ...timing });
+  const hint = reply.suggests_heartbeat ? '. For a monitor, recreate the alert with "Never: send heartbeats"' : "";
+  toast(`Sent a test notification to ${name}${hint}`);
 });
 
 const alertForm = () =>
