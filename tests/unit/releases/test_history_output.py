@@ -24,7 +24,16 @@ from tests.support.running import run_async
 from tests.unit.cli.test_terminal_output import Terminal
 
 CHANGE = ReleaseChange(service="s_web", settings=("changed ports",))
-RELEASE = Release(id="r", stack="s", number=1, by="user 1000 on n", account="al", started_at=1.0, changes=(CHANGE,))
+RELEASE = Release(
+    id="r",
+    stack="s",
+    number=1,
+    by="user 1000 on n",
+    account="al",
+    started_at=1.0,
+    changes=(CHANGE,),
+    runtimes={"s_web": "Go 1.24.2"},
+)
 
 
 def show(out: io.StringIO, **flags: object) -> str:
@@ -48,6 +57,10 @@ def test_only_terminal_shows_account_and_changes(release: str | None) -> None:
     assert "change" not in piped.lower()
     assert "al on n1" in shown
     assert "changed ports" in shown
+
+
+def test_only_terminal_shows_runtimes() -> None:
+    assert ["Go 1.24.2" in show(out, release="1") for out in (io.StringIO(), Terminal())] == [False, True]
 
 
 def test_template_and_json_have_plain_actor_on_terminal() -> None:

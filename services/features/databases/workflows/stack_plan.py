@@ -36,7 +36,6 @@ from swarmbus.features.databases.workflows.runtimes import (
     fetch_stored_locks,
     find_update,
     get_lock,
-    get_locked_versions,
     resolve_database_image,
 )
 from swarmbus.features.releases.interface.planning import ProviderPlan, StackState
@@ -76,11 +75,10 @@ class _Step(NamedTuple):
     def is_write(self) -> bool:
         return self.old is None or bool(self.changes)
 
-    def describe(self, locks: StoredLocks) -> ObjectDeployStep:
+    def describe(self) -> ObjectDeployStep:
         new = self.new
         if self.old is None:
-            version = get_locked_versions(new, locks)[new.engine]
-            why = f"{new.engine}:{version}, empty" + (", without backups" if new.is_preview else "")
+            why = f"{new.engine}:{new.instance.major_version}, empty" + (", without backups" if new.is_preview else "")
             why += ", highly available" if new.is_highly_available else ""
             return ObjectDeployStep(verb="create", noun=NOUN, name=new.name, why=why)
         verb = "update" if self.changes else "leave"
@@ -172,7 +170,7 @@ class _DeploymentPlanner:
         written = [await self._with_conversion(each) for each in steps if each.is_write]
         return ProviderPlan(
             services=services,
-            steps=tuple(each.describe(self._locks or {}) for each in steps),
+            steps=tuple(each.describe() for each in steps),
             notices=tuple(self._notices),
             objects=tuple(spec for step in written for spec in self._list_objects(step, catalog)),
             volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
@@ -370,7 +368,7 @@ class _DeploymentPlanner:
                 if name not in self._existing and name not in self._steps:
                     new = await self._define(name, source.engine, source.instance.major_version)
                     new = replace(new, extensions=source.extensions, memory_bytes=source.memory_bytes)
-                    await self._add_step(None, new)
+                    self._steps[name] = _Step(None, new)
                 elif name in self._existing:
                     self._adopt(self._existing[name])
                 requests.append(replace(request, name=name))

@@ -79,8 +79,8 @@ async def _show_release(context: Context, flags: argparse.Namespace) -> None:
     lines += [f"started {format_timestamp(release.started_at)} by {by}, from {release.source}"]
     describe_image = format_image if context.output.should_shorten(context.output.out) else str
     lines += [f"  {name}: {describe_image(image) or 'no image'}" for name, image in release.images.items()]
-    lines += [f"{name} includes {text}" for name, text in release.runtimes.items()]
     if not for_script:
+        lines += [f"{name} includes {text}" for name, text in release.runtimes.items()]
         lines += [f"changed {describe_change(each, release.stack)}" for each in release.changes or ()]
     lines += [line for error in reply.errors for line in (error.message, *error.notes)]
     lines += [f"warning: {each}" for each in reply.warnings]
