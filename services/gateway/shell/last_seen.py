@@ -30,6 +30,7 @@ from swarmbus.kit.model.security.users import (
     User,
     decode_user,
     encode_user_resource,
+    estimate_issue_time,
     user_resource_name,
 )
 from swarmbus.kit.model.value import Value
@@ -84,6 +85,8 @@ class LastSeenTracker:
         known = decode_user(resource)
         if known is None or known.public_key != user.public_key:
             return
+        # Store the estimate, because this write replaces the time that it is based on.
+        known = replace(known, issued_at=estimate_issue_time(known, resource.meta))
         payload = encode_user_resource(replace(known, used_at=self._recorded[user.public_key])).payload
         request = extensions.UpdateResourceRequest(
             resource_id=resource.id, version=resource.meta.version, spec=replace(resource.spec, payload=payload)

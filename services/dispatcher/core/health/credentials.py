@@ -13,13 +13,11 @@ from swarmbus.dispatcher.core.health.certificates import is_expiry_imminent
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.nodes import describe_expiry
 from swarmbus.kit.model.security.certificates import parse_validity_period
-from swarmbus.kit.model.security.users import decode_user
+from swarmbus.kit.model.security.users import TEMPORARY_S, decode_user, estimate_issue_time
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Placeholder, suggest, swarmctl
 
-TEMPORARY_S: Final = 7 * 86400.0
-"""A credential that was issued for at most this long is meant to expire."""
 ABANDONED_S: Final = 30 * 86400.0
 """How long an expired credential remains an issue, so that its expiry doesn't look like a resolution."""
 
@@ -30,7 +28,7 @@ def find_user_issues(context: IssueContext) -> Iterator[Issue]:
     for resource in context.state.resources.values():
         if (user := decode_user(resource)) is None or not user.used_at or now - user.ends_at > ABANDONED_S:
             continue
-        issued_at = user.issued_at or resource.meta.created_at
+        issued_at = estimate_issue_time(user, resource.meta)
         if user.ends_at - issued_at >= TEMPORARY_S + 1 and is_expiry_imminent(issued_at, user.ends_at, now):
             remedy = suggest(
                 "as an admin, run ",

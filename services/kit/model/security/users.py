@@ -18,7 +18,7 @@ from enum import StrEnum
 import msgspec
 
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.objects import Object, Resource
+from swarmbus.kit.model.objects import Meta, Object, Resource
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.value import Value
 
@@ -30,6 +30,11 @@ KIND_SPEC = ExtensionSpec(
 KEY_BYTES = 32
 LAST_USED_INTERVAL_S = 3600.0
 """Minimum interval between updates of a user's last-used time, which can therefore lag by this much."""
+_DAY_S = 86400.0
+TEMPORARY_S = 7 * _DAY_S
+"""A credential that was issued for at most this long is meant to expire."""
+_EARLIER_DEFAULT_TTL_S = 90 * _DAY_S
+_WRITE_DELAY_S = 60.0
 TOKEN_PREFIX = "SWMUSR-"
 """Prefix of user tokens for HTTP, which distinguishes them from other bearer tokens."""
 TOKEN_BYTES = 32
@@ -75,6 +80,18 @@ class User(Value, frozen=True, kw_only=True):
 
     def has_permissions_of(self, other: User) -> bool:
         return (self.role, self.stacks) == (other.role, other.stacks)
+
+
+def estimate_issue_time(user: User, meta: Meta) -> float:
+    """Return ``issued_at``. If it's missing, return the last write for a short-lived credential, or else the first."""
+    if user.issued_at:
+        return user.issued_at
+    if abs(user.ends_at - meta.created_at - _EARLIER_DEFAULT_TTL_S) < _WRITE_DELAY_S:
+        return meta.created_at
+    # A write that recorded a use may have come long after the renewal, so it is weaker evidence of a short lifetime.
+    is_renewal = meta.updated_at - user.used_at > _WRITE_DELAY_S
+    is_short_lived = user.ends_at - meta.updated_at < (TEMPORARY_S if is_renewal else _DAY_S) + 1
+    return meta.updated_at if is_short_lived else meta.created_at
 
 
 def format_expiry(seconds: float) -> str:
