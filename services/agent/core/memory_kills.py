@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
-from msgspec import Struct
+from msgspec import DecodeError, Struct, json
 
 from swarmbus.agent.core.usage import Reading, StartedTask
 from swarmbus.kit.messages.task_reports import HEARTBEAT_RESULTS_MAX, OUT_OF_MEMORY_S, MemoryKills
@@ -26,6 +27,16 @@ class _Kills(Struct):
 class MemoryKillTracker:
     def __init__(self) -> None:
         self._tasks: dict[TaskId, _Kills] = {}
+
+    def encode(self) -> bytes:
+        """Return the state for the next agent process, because the kernel's counters have no times."""
+        return json.encode({task_id: kills for task_id, kills in self._tasks.items() if kills.count})
+
+    def restore(self, data: bytes, now: float) -> None:
+        """Continue from ``encode``. Its monotonic times stay valid, because no task outlives a reboot."""
+        with suppress(ValueError, DecodeError):
+            stored = json.decode(data, type=dict[TaskId, _Kills])
+            self._tasks = {task_id: kills for task_id, kills in stored.items() if kills.last_at <= now}
 
     def record_pass(self, tasks: Iterable[StartedTask], readings: Mapping[TaskId, Reading]) -> None:
         known, self._tasks = self._tasks, {}

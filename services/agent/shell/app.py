@@ -143,7 +143,9 @@ class AgentApp(DeferredReadinessMixin):
             copies=self._create_copy_context(),
         )
         self._disks = DiskUsageMonitor(self._list_storage_directories, self._on_disks_checked)
-        self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries)
+        self._usage = TaskUsageMonitor(
+            runtime.clock, self.tasks.entries, kills_file=settings.state_dir / "worker" / "memory-kills.json"
+        )
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
         self._image_stores = self._create_image_stores()
         self._image_copier = ImageCopier(runtime.clock, self._needed_images, self._image_stores)

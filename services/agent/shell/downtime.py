@@ -18,13 +18,15 @@ from swarmbus.kit.runtime.log import Log
 
 DOWNTIME_MIN_S: Final = 60
 """A shorter gap is an ordinary restart or upgrade."""
-RECORD_INTERVAL_S: Final = 10.0
+RECORD_INTERVAL_S: Final = 30.0
 _RECORD_BYTES: Final = 256
 
 
 class _Record(msgspec.Struct):
     seen_at: int
     downtime: Downtime
+    has_stopped: bool = False
+    """Whether the agent stopped at ``seen_at``. Otherwise, it may have run for another interval."""
 
 
 class DowntimeRecorder:
@@ -35,22 +37,23 @@ class DowntimeRecorder:
             record, now = msgspec.json.decode(self._file.read_bytes(), type=_Record), int(clock.wall())
             self.last = record.downtime
             # After a downgrade, an agent ran without updating the record.
-            is_outdated = not host.has_rebooted and host.last_start_mtime > self._file.stat().st_mtime
-            if 0 < record.seen_at <= now - DOWNTIME_MIN_S and not is_outdated:
+            is_outdated = host.last_start_mtime > self._file.stat().st_mtime
+            gap_min_s = DOWNTIME_MIN_S + (0 if record.has_stopped else RECORD_INTERVAL_S)
+            if 0 < record.seen_at <= now - gap_min_s and not is_outdated:
                 self.last = Downtime(since=record.seen_at, until=now, has_rebooted=host.has_rebooted)
                 Log("agent").info("node was off", downtime=format_downtime(self.last))
 
     async def run(self) -> None:
         try:
             while True:
-                self.record_time()
+                await asyncio.to_thread(self.record_time)
                 await asyncio.sleep(RECORD_INTERVAL_S)
         finally:
-            self.record_time()
+            self.record_time(has_stopped=True)
 
-    def record_time(self) -> None:
+    def record_time(self, *, has_stopped: bool = False) -> None:
         """Overwrite the record in place, which works on a full disk and leaves no empty file after a power cut."""
-        data = msgspec.json.encode(_Record(int(self._clock.wall()), self.last)).ljust(_RECORD_BYTES)
+        data = msgspec.json.encode(_Record(int(self._clock.wall()), self.last, has_stopped)).ljust(_RECORD_BYTES)
         with suppress(OSError), os.fdopen(os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(data)
             file.truncate()

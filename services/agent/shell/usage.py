@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from msgspec import Struct
 
@@ -54,7 +55,12 @@ class _Meter(Struct):
 
 class TaskUsageMonitor:
     def __init__(
-        self, clock: Clock, tasks: Mapping[TaskId, ManagedTask], *, driver_timeout_s: float = DRIVER_CALLS_TIMEOUT_S
+        self,
+        clock: Clock,
+        tasks: Mapping[TaskId, ManagedTask],
+        *,
+        driver_timeout_s: float = DRIVER_CALLS_TIMEOUT_S,
+        kills_file: Path | None = None,
     ) -> None:
         self._clock = clock
         self._driver_timeout_s = driver_timeout_s
@@ -62,6 +68,10 @@ class TaskUsageMonitor:
         self._log = Log("usage")
         self._aggregator = UsageAggregator()
         self.memory_kills = MemoryKillTracker()
+        if kills_file is not None:
+            with suppress(OSError):
+                self.memory_kills.restore(kills_file.read_bytes(), clock.monotonic())
+        self._kills_file, self._saved_kills = kills_file, self.memory_kills.encode()
         self._trees = ProcessTreeMeter()
         self._meters: dict[TaskId, _Meter] = {}
         self._latest: tuple[float, bytes] | None = None
@@ -109,6 +119,10 @@ class TaskUsageMonitor:
         if any(meter.source is not None for meter in self._meters.values()):
             readings |= await asyncio.to_thread(self._read_kernel_counters)
         self.memory_kills.record_pass(tasks, readings)
+        if self._kills_file is not None and (kills := self.memory_kills.encode()) != self._saved_kills:
+            with suppress(OSError):  # On a full disk, the next pass tries again.
+                await asyncio.to_thread(self._kills_file.write_bytes, kills)
+                self._saved_kills = kills
         rows = self._aggregator.record_pass(started_at, tasks, readings)
         return None if rows is None else pack_rows(rows)
 
