@@ -52,10 +52,12 @@ APPLICATIONS = {
     "confined": {"x-driver": "process", "isolation": "confined"},
     "container": {"network_mode": "bridge", "stop_signal": "SIGKILL"},
 }
+DEPLOY = ("stack", "deploy", "-c", "stack.yaml", "--stable", "0s")
 PRELOADED = (
     "tests.support.nodes.swarm",
     "tests.support.third_party.docker_engine",
-    "swarmbus.features.applications.cli.deploy",
+    "swarmbus.features.releases.cli.deploy_command",
+    "swarmbus.features.applications.task_data",
     "swarmbus.features.applications.source_builds",
     "swarmbus.features.databases.workflows.stack_plan",
 )
@@ -129,8 +131,10 @@ class Server:
 
     @contextmanager
     def _start_deployments(self, applications: Sequence[Application]) -> Iterator[list[BaseProcess]]:
-        arguments = (self._builder.socket, "-s", self.node.control_socket, "deploy", "--stable", "0s")
-        commands = [FORKS.Process(target=run_command, args=(each.directory, *arguments)) for each in applications]
+        arguments = (self._builder.socket, "-s", self.node.control_socket, *DEPLOY)
+        commands = [
+            FORKS.Process(target=run_command, args=(each.directory, *arguments, each.name)) for each in applications
+        ]
         try:
             for each in commands:
                 each.start()
