@@ -24,6 +24,15 @@ from swarmbus.operations.context import ProgressCallback, Workflow
 from swarmbus.operations.path_arguments import StrPath, to_absolute_paths
 
 
+def _check_rollback(rollback: bool | str, *, has_other_options: bool) -> None:
+    if rollback == "":
+        raise InvalidArgument.at("rollback", "must be a version or True")
+    if rollback and has_other_options:
+        raise InvalidArgument.at(
+            "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
+        )
+
+
 @Workflow
 @old_names(take_over="replace_existing")
 async def deploy_directory(
@@ -63,12 +72,7 @@ async def deploy_directory(
         raise InvalidArgument.at("directory", "must be a directory", str(path))
     if name is not None:
         check_app_name(name)
-    if rollback == "":
-        raise InvalidArgument.at("rollback", "must be a version or True")
-    if rollback and (prune or replace_existing or setup or dry_run or ttl_s is not None):
-        raise InvalidArgument.at(
-            "rollback", "cannot be combined with prune, replace_existing, setup, ttl_s, or dry_run"
-        )
+    _check_rollback(rollback, has_other_options=prune or replace_existing or setup or dry_run or ttl_s is not None)
     if update_runtimes and (dry_run or rollback):
         raise InvalidArgument.at("update_runtimes", "cannot be combined with dry_run or rollback")
     options = DeployOptions(
