@@ -28,6 +28,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import walk_files
+from swarmbus.operations.packages.interpreters import ensure_interpreter
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.third_party.python_trees import (
     FOREIGN_ARCH,
@@ -44,7 +45,6 @@ pytestmark = pytest.mark.skipif(
     not find_uv() or not INTERPRETER, reason="needs uv and an interpreter in a directory of its own"
 )
 VERSION = f"{sys.version_info[0]}.{sys.version_info[1]}"
-FULL_VERSION = f"{VERSION}.{sys.version_info[2]}"
 ABI = f"cp{VERSION.replace('.', '')}-cp{VERSION.replace('.', '')}"
 NATIVE = TargetArchitectures({NATIVE_ARCH: ("n1",)})
 BOTH = TargetArchitectures({NATIVE_ARCH: ("n1",), FOREIGN_ARCH: ("n4", "n5")}, ("shop_web",))
@@ -89,6 +89,10 @@ def create_request(app: Path, architectures: TargetArchitectures = NATIVE, **fie
     )
 
 
+def read_patch_version() -> str:
+    return ensure_interpreter(VERSION).target.full_version
+
+
 def prepare(app: Path, architectures: TargetArchitectures = NATIVE, **fields: Any) -> Toolchain:
     """Return an application's toolchain, and check that its directory is unchanged."""
     before = sorted(walk_files(app))
@@ -124,7 +128,7 @@ def test_bundled_python_is_relocatable_and_cached(app: Path) -> None:
     write(app, {".flaskenv": "FLASK_APP=shop.py\nFLASK_DEBUG=1\n"})
     (app / ".python-version").write_text(f"{VERSION}\r\n", encoding="utf-16")
     toolchain = prepare(app)
-    assert toolchain.summary == f"1 package from requirements.txt, Python {FULL_VERSION} (from .python-version)"
+    assert toolchain.summary == f"1 package from requirements.txt, Python {read_patch_version()} (from .python-version)"
     tree = toolchain.runtimes[NATIVE_ARCH][0]
     assert toolchain.task_env.keys() == {"PYTHONTZPATH", "FLASK_APP"}
     assert toolchain.task_env["FLASK_APP"] == "shop.py"
@@ -170,7 +174,7 @@ def test_deploy_selects_newest_python_version_that_pinned_wheels_support(app: Pa
     write_wheel(app.parent, "gunicorn", "served")
     write(app, {"requirements.txt": "fast==1.0\nrecent==1.0\n"})
     toolchain = prepare(app, start_commands=["cd site && gunicorn app:app"])
-    assert f"Python {FULL_VERSION} (the newest that fast 1.0 supports; use .python-version" in toolchain.summary
+    assert f"Python {read_patch_version()} (the newest that fast 1.0 supports; use .python-version" in toolchain.summary
     assert run(toolchain.runtimes[NATIVE_ARCH][0], "fast; recent; gunicorn") == "fast recent served"
 
 
@@ -443,7 +447,10 @@ def test_psycopg2_that_cannot_be_compiled_is_replaced_by_binary_package(app: Pat
 
 def test_python_version_variable_overrides_files_unless_it_is_unusable(app: Path) -> None:
     write(app, {"requirements.txt": "greet==1.0\n", ".python-version": "3.9"})
-    assert f"Python {FULL_VERSION} (the closest to" in prepare(app, env={"PYTHON_VERSION": f"{VERSION}.99"}).summary
+    assert (
+        f"Python {read_patch_version()} (the closest to"
+        in prepare(app, env={"PYTHON_VERSION": f"{VERSION}.99"}).summary
+    )
     write(app, {".python-version": VERSION})
     assert prepare(app, env={"PYTHON_VERSION": "3.9"}).warnings == (
         "PYTHON_VERSION is ignored, because '3.9' cannot be installed",
