@@ -21,16 +21,15 @@ from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, BlobStore, Reques
 from swarmbus.addons.loopback_server import USER
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.syntax.image_names import decode_stack_name, encode_stack_name
+from swarmbus.kit.model.workloads.stack_image_store import LIMIT_VARIABLE
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 RELATIVE_PATH: Final = "../../../stack-images"
 """Path of the store, relative to the working directory of its task. It isn't a volume, so no task can mount it."""
-LIMIT_VARIABLE: Final = "STACK_IMAGES_BYTES"
-"""The service's environment variable that replaces the default limit of each stack."""
 TOTAL_SHARE: Final = 0.3
 STACK_SHARE: Final = 0.1
-"""The limits for all stacks and for one, as fractions of the disk space that would be free without this store."""
+"""The limits for all stacks and for one, as fractions of the disk's size, so that other data can't shrink them."""
 
 
 class StackBlobStore(BlobStore):
@@ -69,18 +68,19 @@ class StackBlobStore(BlobStore):
     def _find_shortfalls(self, size: int, temp_file: Path | None) -> Iterator[Shortfall]:
         usages = dict(self._measure_stacks(temp_file))
         used, disk = sum(usages.values()), os.statvfs(self._root)
-        available = disk.f_bavail * disk.f_frsize + used
-        total = int(available * TOTAL_SHARE)
-        limit = min(total, int(available * STACK_SHARE) if self._limit_bytes is None else self._limit_bytes)
+        disk_bytes = disk.f_blocks * disk.f_frsize
+        total = int(disk_bytes * TOTAL_SHARE)
+        limit = min(total, int(disk_bytes * STACK_SHARE) if self._limit_bytes is None else self._limit_bytes)
         own = sum(each for stack, each in usages.items() if matches_any_stack(stack, self._own_stacks))
         if own + size > limit:
             explanation = (
                 f"the images of {self._own_stacks[-1]} are limited to {limit / 1e6:.0f} MB, and use {own / 1e6:.0f} MB; "
-                "make the image smaller, or ask an admin to raise the limit"
+                "the previous, current, and new versions must fit, so make the image smaller, or ask an admin to raise "
+                "the limit"
             )
             yield Shortfall(SpaceLimit.OWN_STACKS, own + size - limit, limit, explanation)
         if used + size > total:
-            explanation = f"the images of all stacks together are limited to {total / 1e6:.0f} MB; ask an admin to free disk space"
+            explanation = f"the images of all stacks together are limited to {total / 1e6:.0f} MB; remove unused stacks"
             yield Shortfall(SpaceLimit.ALL_STACKS, used + size - total, total, explanation)
         yield from self._find_disk_shortfall(size)
 

@@ -295,7 +295,10 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("image copies", self._image_copier.run()),
             self._owner.spawn("image stores", self._image_stores.serve()),
             self._owner.spawn("image verification", self._image_stores.verify_periodically()),
-            self._owner.spawn("earlier stores", restart_evicting_stores(self._settings.state_dir / "worker", adopted)),
+            self._owner.spawn(
+                "earlier stores",
+                restart_evicting_stores(self._settings.state_dir / "worker", adopted, self._image_stores),
+            ),
         ]
         if self._use_firewall:
             monitor = self._host_firewall.run(self._session.check_description)

@@ -216,14 +216,19 @@ def test_agent_copies_image_and_replaces_corrupt_blob(tmp_path: Path) -> None:
         run(tmp_path, test)
 
 
-def test_only_store_of_earlier_version_is_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(image_copies, "SERVER_START_S", 0.0)
+def test_only_store_of_earlier_version_is_restarted_once_it_grows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(image_copies, "STORE_CHECK_S", 0.0)
     entries = [Mock(task=Mock(id=name), controller=AsyncMock()) for name in ("old", "new")]
     for entry in entries:
         entry.spec, entry.machine.status.state = build_image_store_spec(), TaskState.RUNNING
         (tmp_path / "process" / entry.task.id / "work").mkdir(parents=True)
+    images = Mock()
+    images.blobs.values.side_effect = [[], [blob_cleanup.Blob(1 << 60, 0.0)]]
     with lock_directory(tmp_path / "process/new/work"):
-        run_async(image_copies.restart_evicting_stores(tmp_path, entries))
+        run_async(image_copies.restart_evicting_stores(tmp_path, entries, images))
+    assert images.blobs.values.call_count == 2
     assert [each.controller.terminate.await_count for each in entries] == [1, 0]
 
 

@@ -9,6 +9,7 @@ import os
 import tarfile
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -236,11 +237,16 @@ def test_concurrent_image_uploads_cannot_exceed_size_limit(tmp_path: Path) -> No
         store.reserve_space(store.create_temp_file(), 6 * STACK_BLOB_BYTES_MIN)
 
 
+def test_stack_limit_does_not_shrink_with_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_frsize=STACK_BLOB_BYTES_MIN, f_blocks=100, f_bavail=10))
+    assert upload(StackBlobStore(tmp_path, "site"), b"layer")
+
+
 def test_full_image_store_rejects_upload_however_old_other_images_are(tmp_path: Path) -> None:
     shop, site = StackBlobStore(tmp_path, "shop"), StackBlobStore(tmp_path, "site")
     digest = upload(shop, b"layer")
     disk = os.statvfs(tmp_path)
-    os.truncate(shop.directory / digest, disk.f_bavail * disk.f_frsize)  # A sparse file fills the store's share.
+    os.truncate(shop.directory / digest, disk.f_blocks * disk.f_frsize)  # A sparse file fills the store's share.
     age(shop, 600 * 86400)
     with pytest.raises(StoreFull, match="all stacks together"):
         upload(site, b"layer")

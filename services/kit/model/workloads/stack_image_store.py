@@ -29,6 +29,8 @@ SERVICE: Final = "stack-images"
 STORE_COMMAND: Final = ("swarmctl", "image", "stack-store")
 """Runs in a task of the service, followed by a ``StoreOperation``, a stack's name, and for most operations a digest."""
 PEERS_PORT: Final = STACK_IMAGES_PORT + 1
+LIMIT_VARIABLE: Final = "STACK_IMAGES_BYTES"
+"""The service's environment variable that replaces the default limit of each stack."""
 _LOOPBACK: Final = ("127.0.0.1",)
 
 
