@@ -37,7 +37,7 @@ FROZEN = {
     "^rejected: no room$": ["kit/model/objects.py"],
     "^pending task scheduling$": ["dispatcher/core/tasks/lifecycle.py"],
     "no room for {} MB more": ["addons/images/store.py"],
-    "no room for [0-9]+ MB more": ["agent/drivers/docker/task.py"],
+    "no room for [0-9]+ MB more": ["agent/drivers/docker/owned_images.py"],
     " on 1 node$": [
         "dispatcher/core/scheduler/node_index/rejection_reasons.py",
         "dispatcher/core/health/placement.py",

@@ -17,6 +17,7 @@ import sys
 import tarfile
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from tempfile import TemporaryFile
 from typing import IO, Final
@@ -41,15 +42,13 @@ _BLOB_PATH: Final = re.compile(r"blobs/sha256/([0-9a-f]{64})")
 """Matches a blob's path in archives from Docker Engine 25 and later, which name each file after its digest."""
 
 
-def _print_warning(text: str) -> None:
-    print(text, file=sys.stderr)
-
-
-def load_archive(store: BlobStore, stream: IO[bytes], warn: Callable[[str], None] = _print_warning) -> str:
+def load_archive(store: BlobStore, stream: IO[bytes], warn: Callable[[str], None] | None = None) -> str:
     """Store and lease an image, and return the digest of its manifest.
 
     Raises InvalidArgument if the stream isn't a valid image archive, and StoreFull. After StoreFull, a second attempt
     can succeed, because older releases are deleted only once the size of the whole image is known.
+
+    Without ``warn``, a warning is printed to the stream that carries neither the command's digest nor its error.
     """
     store.open()
     digests: dict[str, str] = {}
@@ -60,11 +59,13 @@ def load_archive(store: BlobStore, stream: IO[bytes], warn: Callable[[str], None
         digest = _store_manifest(store, config, layers, is_new=True)
         deleted += store.finish_upload(UNPACKED_FACTOR * sum(_describe_blob(store, x).size_bytes for x in set(layers)))
     except BaseException:
+        warn = warn or print
         for each in filter(None, digests.values()):  # The remains of this upload must not block the next one.
             store.lease_blob(each, 0.0)
         raise
     finally:
         if deleted:
+            warn = warn or partial(print, file=sys.stderr)
             warn(f"warning: to free disk space, a node deleted its copy of these older releases: {', '.join(deleted)}")
     return digest
 

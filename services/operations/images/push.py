@@ -412,12 +412,12 @@ async def _upload_via_exec(
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
             if sending.done() and (failure := sending.result()):
                 raise failure
-        lines = output[LogStream.STDERR].decode(errors="replace").strip().splitlines()
-        if lines and lines[0].startswith("warning: ") and lines[0].isprintable():
-            context.output.print_to_stderr(lines.pop(0))
+        stdout, stderr = (output[x].decode(errors="replace").strip() for x in (LogStream.STDOUT, LogStream.STDERR))
+        if (warning := stdout if session.exit_code else stderr) and warning.isprintable():
+            context.output.print_to_stderr(warning)
         if session.exit_code:
-            raise UploadRejected("\n".join(lines))
-    return output[LogStream.STDOUT].decode(errors="replace").strip()
+            raise UploadRejected(stderr.removeprefix("error: "))
+    return stdout
 
 
 def _find_local_image_store(control_socket: str, tasks: Sequence[StoreTask]) -> tuple[StoreTask, BlobStore] | None:
