@@ -44,7 +44,7 @@ def test_wheel_and_sdist_contain_all_runtime_files(tmp_path: Path) -> None:
         names = set(packed.namelist())
         packed.extractall(tmp_path / "installed")
     assert {name.replace("services/", "swarmbus/", 1) for name in sources} - names == set()
-    assert {Path(name).name for name in names if "/data/" in name} == {"swarmbus.service", "supervisor.1", "swarmctl.1"}
+    assert {Path(name).name for name in names if ".data/" in name} == {"swarmbus.service", "supervisor.1", "swarmctl.1"}
     with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as packed_sources:
         within = {name.partition("/")[2] for name in packed_sources.getnames()}
     assert sources - within == set()
