@@ -150,7 +150,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     follows: int | None = None
     """If set, the plan is rejected unless this is the number of the stack's latest release, or 0 if it has none."""
     runtimes: dict[str, str] = {}
-    """The runtimes that the deployment bundled, such as ``Python 3.12.4``, by service name."""
+    """The runtimes that the deployment bundled, with their versions, by service name."""
 
     @property
     def has_chosen_path(self) -> bool:
@@ -279,7 +279,7 @@ class Release(Value, frozen=True, kw_only=True):
     account: str = ""
     """The name of the author's account on its host, if known. It is only for display."""
     runtimes: dict[str, str] = {}
-    """The runtimes in each service's image, such as ``Python 3.12.4``, if known. They are only for display."""
+    """The runtimes in each service's image, with their versions, if known. They are only for display."""
 
 
 class Authorship(Value, frozen=True, kw_only=True):

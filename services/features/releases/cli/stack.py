@@ -156,7 +156,7 @@ def _add_drop_settings_flag(parser: CommandParser) -> None:
 
 
 def _add_update_runtimes_flag(parser: CommandParser) -> None:
-    add_boolean_flag(parser, "--update-runtimes", help="bundle the newest patch release of Python, Node.js, or Go")
+    add_boolean_flag(parser, "--update-runtimes", help="bundle the newest patch release of each runtime")
     parser.declare_conflict("--update-runtimes", "--dry-run")
 
 

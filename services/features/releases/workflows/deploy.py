@@ -109,7 +109,7 @@ async def deploy_stack(
     service. ``stable_s`` is how long tasks must run without crashing (default: 15 seconds). ``check_path`` is requested
     from each HTTP port, unless it is None. It defaults to the path of the last deployment, and "default" resets it.
     ``failure_action`` selects whether the leader rolls back a failed release. ``update_runtimes`` bundles the newest
-    patch release of Python, Node.js, or Go.
+    patch release of each runtime.
 
     Raises DeployFailed if a service fails or rolls back, DeadlineExceeded after ``timeout_s``, InvalidArgument for an
     invalid file or option, and Conflict if another client changes a service during the deployment.

@@ -237,7 +237,7 @@ class Deployment:
             for name, text in runtimes.items():
                 note(f"{name} includes {text}")
         if self.options.updates_runtimes and not runtimes:
-            note("warning: no service bundles Python, Node.js, or Go; for databases, run `swarmctl db update-engines`")
+            note("warning: no service bundles a runtime; for databases, run `swarmctl db update-engines`")
         return runtimes
 
     async def _check_preconditions(self, file: StackFile) -> None:

@@ -63,7 +63,7 @@ class PackagedApp(NamedTuple):
     stack: str = ""
     """The stack whose part of the image store receives the application, or empty for the cluster's own store."""
     runtimes: str = ""
-    """The runtimes in the image, such as ``Node.js 22.3.0, Python 3.12.4``."""
+    """The runtimes in the image, with their versions."""
 
 
 Programs = Mapping[ImageBuildOptions, PackagedApp]
