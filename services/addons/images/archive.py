@@ -50,18 +50,18 @@ def load_archive(store: BlobStore, stream: IO[bytes], warn: Callable[[str], None
 
     Without ``warn``, a warning is printed to the stream that carries neither the command's digest nor its error.
     """
-    store.open()
-    digests: dict[str, str] = {}
+    store = store.start_upload()
     deleted: list[str] = []
     try:
-        config, layers = _store_members(store, stream, digests, deleted)
+        config, layers = _store_members(store, stream, deleted)
         deleted += store.free_space_for_image(_MANIFEST_ESTIMATE_BYTES)
         digest = _store_manifest(store, config, layers, is_new=True)
+        store.release_leases(image={digest, config, *layers})
         deleted += store.finish_upload(UNPACKED_FACTOR * sum(_describe_blob(store, x).size_bytes for x in set(layers)))
     except BaseException:
         warn = warn or print
-        for each in filter(None, digests.values()):  # The remains of this upload must not block the next one.
-            store.lease_blob(each, 0.0)
+        with suppress(OSError):
+            store.release_leases()  # The remains of this upload must not block the next one.
         raise
     finally:
         if deleted:
@@ -91,11 +91,10 @@ def _store_file(store: BlobStore, member: tarfile.TarInfo, file: IO[bytes]) -> s
     return store.put(read_chunks(file), member.size)
 
 
-def _store_members(
-    store: BlobStore, stream: IO[bytes], digests: dict[str, str], deleted: list[str]
-) -> tuple[str, list[str]]:
-    """Store an archive's files, add them to ``digests``, and return the digests of the config and the layers."""
+def _store_members(store: BlobStore, stream: IO[bytes], deleted: list[str]) -> tuple[str, list[str]]:
+    """Store an archive's files, and return the digests of the config and the layers."""
     contents = b""
+    digests: dict[str, str] = {}
     try:
         with tarfile.open(fileobj=stream, mode="r|*", tarinfo=LimitedTarInfo) as archive:
             for count, member in enumerate(members := iter_members(archive)):

@@ -5,23 +5,25 @@
 Invariants:
 
 - A file that is named after a digest has the matching content.
-- A writer never deletes an intact blob. It requests space from the agent, and fails if there is still too little.
+- A writer never deletes an image's intact blob. It requests space from the agent, and fails if there is too little.
 - An upload leases its blobs, so that the agent retains them until the leader lists the image. A lease is a modification
   time in the future, which needs no disk space and survives a restart.
 """
 
 from __future__ import annotations
 
+import copy
 import errno
 import fcntl
 import hashlib
 import itertools
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -40,6 +42,8 @@ STACK_BLOB_BYTES_MIN: Final = 128 << 10
 """Smaller blobs count as this size toward a stack's limit, which limits the number of files."""
 LEASE_S: Final = 3600.0
 ABANDONED_AFTER_S: Final = 3600.0
+LOCK_TIMEOUT_S: Final = 60.0
+_LOCK_RETRY_S: Final = 0.005
 HELD_MAX: Final = 2000
 """Maximum number of digests that ``Store.list_digests`` returns."""
 _TEMP_PREFIX: Final = ".arriving-"
@@ -63,6 +67,13 @@ class Shortfall(NamedTuple):
     explanation: str
 
 
+class _Lease(NamedTuple):
+    """A blob's modification times before and after an upload leased it. The first is None for a new blob."""
+
+    before: float | None
+    after: float | None
+
+
 def request_nothing(_: SpaceRequest) -> list[str]:
     return []
 
@@ -77,6 +88,35 @@ class BlobStore:
         self.request_space = request_space
         self._root = directory
         self._own_stacks: tuple[str, ...] = ()
+        self._leases: dict[str, _Lease] | None = None
+
+    def start_upload(self) -> Self:
+        """Return a view of the store that tracks its leases, so that it can release them without ending any others."""
+        self.open()
+        view = copy.copy(self)
+        view._leases = {}
+        return view
+
+    def release_leases(self, *, image: Container[str] | None = None) -> None:
+        """Release this upload's leases. The blobs of a complete ``image`` stay leased, and other new files are deleted."""
+        with lock_directory(self._root):
+            for digest, lease in (self._leases or {}).items():
+                path = self.directory / digest
+                if digest in (image or ()) or _read_time(path) != lease.after:
+                    continue
+                if image is not None and lease.before is None:
+                    path.unlink()
+                else:
+                    _set_time(path, lease.before or SystemClock().wall())
+
+    @contextmanager
+    def _lock_blob(self, digest: str) -> Iterator[Path]:
+        with lock_directory(self._root):
+            before = _read_time(path := self.directory / digest)
+            yield path
+            if self._leases is not None:
+                own = self._leases.get(digest)
+                self._leases[digest] = _Lease(own.before if own and own.after == before else before, _read_time(path))
 
     def open(self) -> None:
         """Create the directory. The node's user owns it, even if root pushes the first image."""
@@ -103,11 +143,11 @@ class BlobStore:
         path = self.directory / digest
         return path if path.exists() else None
 
-    def lease_blob(self, digest: str, duration_s: float = LEASE_S) -> Path | None:
+    def lease_blob(self, digest: str) -> Path | None:
         """Protect a blob from deletion and return its path, or return None if the store doesn't have it."""
         try:
-            with lock_directory(self._root):
-                _set_lease(self.directory / digest, duration_s)
+            with self._lock_blob(digest) as path:
+                _set_time(path, SystemClock().wall() + LEASE_S)
         except FileNotFoundError:
             return None
         return self.directory / digest
@@ -136,8 +176,8 @@ class BlobStore:
         """Rename a complete, verified file to its digest."""
         with temp_file.open("rb") as file:
             os.fsync(file.fileno())
-        with lock_directory(self._root):
-            temp_file.replace(self.directory / digest)
+        with self._lock_blob(digest) as path:
+            temp_file.replace(path)
         sync_directory(self.directory)
 
     def put(self, chunks: Iterable[bytes], size: int | None = None) -> str:
@@ -152,7 +192,7 @@ class BlobStore:
                     file.write(chunk)
                 file.truncate()
             digest = f"sha256:{content.hexdigest()}"
-            _set_lease(temp_file, LEASE_S)
+            _set_time(temp_file, SystemClock().wall() + LEASE_S)
             self.commit_blob(temp_file, digest)
         except OSError as error:
             if error.errno in FULL:  # Another writer has taken the space.
@@ -193,6 +233,8 @@ class BlobStore:
                 deleted += self.request_space(
                     replace(request, missing_bytes=each.missing_bytes, limit=limit, own_stacks=self._own_stacks)
                 )
+                if any(left.limit is limit for left in self._find_shortfalls(size, temp_file)):
+                    return deleted  # Freeing space within a wider limit would be in vain.
         return deleted
 
     def _find_shortfalls(self, size: int, temp_file: Path | None) -> Iterator[Shortfall]:
@@ -231,8 +273,14 @@ def _build_full_error(size: int, explanation: str) -> StoreFull:
     return StoreFull(f"no room for {max(1.0, size / 1e6):.0f} MB more on this node: {explanation}")
 
 
-def _set_lease(path: Path, duration_s: float) -> None:
-    os.utime(path, (SystemClock().wall() + duration_s,) * 2, follow_symlinks=False)
+def _set_time(path: Path, at: float) -> None:
+    os.utime(path, (at, at), follow_symlinks=False)
+
+
+def _read_time(path: Path) -> float | None:
+    with suppress(FileNotFoundError):
+        return path.lstat().st_mtime
+    return None
 
 
 def is_leased(modified_at: float, now: float) -> bool:
@@ -241,11 +289,18 @@ def is_leased(modified_at: float, now: float) -> bool:
 
 
 @contextmanager
-def lock_directory(root: Path, flags: int = 0) -> Iterator[None]:
-    """Hold the lock under which a store's blobs are added, leased, and deleted."""
+def lock_directory(root: Path, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
+    """Hold the lock under which a store's blobs are added, leased, and deleted. Raises TimeoutError."""
+    deadline = SystemClock().monotonic() + timeout_s
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
+        while True:
+            with suppress(BlockingIOError):
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            if SystemClock().monotonic() >= deadline:
+                raise TimeoutError(errno.ETIMEDOUT, "another process has locked the image store", str(root))
+            time.sleep(_LOCK_RETRY_S)  # noqa: TID251 - flock has no timeout
         yield
     finally:
         os.close(descriptor)
@@ -257,7 +312,7 @@ def mark_server(work_dir: Path) -> None:
 
 
 def is_server_marked(work_dir: Path) -> bool:
-    with suppress(BlockingIOError), lock_directory(work_dir, fcntl.LOCK_NB):
+    with suppress(TimeoutError), lock_directory(work_dir, 0.0):
         return False
     return True
 

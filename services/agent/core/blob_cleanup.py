@@ -5,7 +5,7 @@ Invariant: a blob is never chosen if it is leased, or is part of a retained or l
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -51,6 +51,20 @@ def list_image_blobs(blobs: Blobs, images: Iterable[str]) -> set[str]:
     return {key for image in images if image in blobs for key in (image, *blobs[image].parts) if key in blobs}
 
 
+def track_parts(
+    blobs: Blobs, images: Iterable[str], known: Mapping[str, Collection[str]]
+) -> dict[str, Collection[str]]:
+    """Return the last known parts of images. A manifest that was never readable may list any layer of its stack."""
+    layers = defaultdict[str, list[str]](list)
+    for key in (key for key, blob in blobs.items() if not blob.parts):
+        layers[get_key_stack(key)].append(key)
+    return {
+        key: (blobs[key].parts or known.get(key) or layers[get_key_stack(key)]) if key in blobs else known[key]
+        for key in images
+        if key in blobs or key in known
+    }
+
+
 def list_unneeded(blobs: Blobs, needed: Collection[str]) -> list[str]:
     """Return the unneeded images and stray blobs, oldest first."""
     parts = {key for blob in blobs.values() for key in blob.parts}
@@ -64,6 +78,7 @@ def plan_deletions(blobs: Blobs, candidates: Iterable[str], retained: Collection
         if image in blobs and image not in retained and not blobs[image].is_leased:
             keys = [key for key in (*blobs[image].parts, image) if key in blobs]
             users.subtract(keys if blobs[image].parts else ())
+            keys = [key for key in keys if key not in retained]
             yield Deletion(image, tuple(key for key in keys if not users[key] and not blobs[key].is_leased))
 
 

@@ -9,17 +9,22 @@ import hashlib
 import json
 import os
 import stat
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
 from swarmbus.addons.images.store import ABANDONED_AFTER_S, DIGEST, BlobStore, is_leased, lock_directory
-from swarmbus.agent.core.blob_cleanup import Blob, Blobs, Deletion
+from swarmbus.agent.core.blob_cleanup import Blob, Blobs, Deletion, get_key_stack
 from swarmbus.kit.model.syntax.image_names import decode_stack_name, encode_stack_name
 from swarmbus.kit.runtime.clock import SystemClock
 
 MANIFEST_BYTES_MAX: Final = 4 << 20
+STACK_PARTS_MAX: Final = 100_000
+ALL_STACKS_PARTS_MAX: Final = 400_000
+"""Limit the agent's memory for the manifests of one stack and of all stacks. Further manifests count as unreadable."""
+LOCK_TIMEOUT_S: Final = 10.0
 _MANIFEST_START: Final = b'{"schemaVersion":2,'
 
 
@@ -37,19 +42,28 @@ class BlobFiles:
         return [directory.stat().st_mtime_ns for _, directory in self._list_directories()]
 
     def scan(self) -> Blobs:
-        blobs, known, parts, now = {}, self._parts, {}, SystemClock().wall()
+        files = {(key, status.st_ino, status.st_ctime_ns): status for key, status in self._list_files()}
+        parts = {version: each for version, each in self._parts.items() if version in files}
+        blobs, counts, total, now = {}, Counter[str](), 0, SystemClock().wall()
+        for version in sorted(files, key=lambda each: (each not in parts, files[each].st_size)):
+            status, stack = files[version], get_key_stack(key := version[0])
+            is_within_limits = not stack or (counts[stack] < STACK_PARTS_MAX and total < ALL_STACKS_PARTS_MAX)
+            with suppress(FileNotFoundError):
+                if version not in parts and is_within_limits:
+                    parts[version] = self._read_parts(key)
+                found = parts.get(version, {})
+                counts[stack] += len(found)
+                total += len(found) if stack else 0
+                blobs[key] = Blob(status.st_size, status.st_mtime, is_leased(status.st_mtime, now), found)
+        self._parts = parts
+        return blobs
+
+    def _list_files(self) -> Iterator[tuple[str, os.stat_result]]:
         for stack, directory in self._list_directories():
             for name in filter(DIGEST.fullmatch, os.listdir(directory)):
                 with suppress(FileNotFoundError):
-                    key, status = f"{stack}/{name}", os.lstat(f"{directory}/{name}")
-                    if stat.S_ISREG(status.st_mode):
-                        version = key, status.st_ino, status.st_ctime_ns
-                        parts[version] = known[version] if version in known else self._read_parts(key)
-                        blobs[key] = Blob(
-                            status.st_size, status.st_mtime, is_leased(status.st_mtime, now), parts[version]
-                        )
-        self._parts = parts
-        return blobs
+                    if stat.S_ISREG((status := os.lstat(f"{directory}/{name}")).st_mode):
+                        yield f"{stack}/{name}", status
 
     def delete(self, choose: Callable[[Blobs], list[Deletion]]) -> list[Deletion]:
         """Choose and delete blobs while no upload can add or lease one."""
@@ -121,5 +135,5 @@ class BlobFiles:
     def _lock(self) -> Iterator[None]:
         with ExitStack() as locks:
             for root in self.list_roots():
-                locks.enter_context(lock_directory(root))
+                locks.enter_context(lock_directory(root, LOCK_TIMEOUT_S))
             yield

@@ -9,7 +9,7 @@ import asyncio
 import os
 import shutil
 import socket
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -37,6 +37,7 @@ FIRST_VERIFICATION_S: Final = 6 * 3600.0
 VERIFICATION_INTERVAL_S: Final = 7 * 86400.0
 REQUEST_TIMEOUT_S: Final = 5.0
 REQUEST_BYTES_MAX: Final = 4096
+CONFIRMATION_VALID_S: Final = 30.0
 LISTEN_RETRY_S: Final = 10.0
 
 
@@ -70,6 +71,8 @@ class ImageStores:
         self._free_space = free_space
         self._change_times: list[int] = []
         self._settled: _Needs | None = None
+        self._settled_held: frozenset[str] = frozenset()
+        self._known_parts: dict[str, Collection[str]] = {}
         self._lock = asyncio.Lock()
         self._log = Log("images")
         self.blobs: Blobs = {}
@@ -203,24 +206,35 @@ class ImageStores:
         """Delete unneeded images, or else older releases if that frees enough. Return the bytes and the keys."""
         missing, minimum = wanted, 0 if request.limit is SpaceLimit.DISK else STACK_BLOB_BYTES_MIN
 
-        def is_in_scope(key: str) -> bool:
+        def is_own(key: str) -> bool:
             stack = get_key_stack(key)
-            if request.own_stacks and (with_older or request.limit is SpaceLimit.OWN_STACKS):
-                return bool(stack) and matches_any_stack(stack, request.own_stacks)
-            return bool(stack) or request.limit is SpaceLimit.DISK
+            return not request.own_stacks or (bool(stack) and matches_any_stack(stack, request.own_stacks))
+
+        def take(needs: _Needs, blobs: Blobs, keys: Iterable[str]) -> tuple[list[Deletion], int]:
+            planned = self._plan(
+                needs, blobs, (x for x in keys if get_key_stack(x) or request.limit is SpaceLimit.DISK)
+            )
+            return blob_cleanup.take_until_freed(planned, wanted, lambda x: max(blobs[x].size_bytes, minimum))
 
         def choose(needs: _Needs, blobs: Blobs) -> list[Deletion]:
             nonlocal missing
-            candidates = filter(is_in_scope, needs.optional if with_older else needs.list_unneeded(blobs))
-            planned = blob_cleanup.plan_deletions(blobs, candidates, needs.retained)
-            taken, missing = blob_cleanup.take_until_freed(planned, wanted, lambda x: max(blobs[x].size_bytes, minimum))
+            older = list(filter(is_own, needs.optional))
+            unneeded = sorted(needs.list_unneeded(blobs), key=lambda key: not is_own(key))
+            if request.limit is SpaceLimit.OWN_STACKS or take(needs, blobs, unneeded + older)[1]:
+                unneeded = list(filter(is_own, unneeded))  # The images of other users wouldn't make the upload fit.
+            taken, missing = take(needs, blobs, older if with_older else unneeded)
             return [] if with_older and missing else taken
 
         deleted = await self._delete(choose)
         return (wanted - missing if deleted else 0), [each.key for each in deleted]
 
+    def _plan(self, needs: _Needs, blobs: Blobs, candidates: Iterable[str]) -> list[Deletion]:
+        """Plan deletions that spare the layers of needed images whose manifests await a repair."""
+        damaged = (parts for key, parts in self._known_parts.items() if key not in blobs or not blobs[key].parts)
+        return list(blob_cleanup.plan_deletions(blobs, candidates, needs.retained.union(*damaged)))
+
     def _choose_unneeded(self, needs: _Needs, blobs: Blobs, *, is_urgent: bool) -> list[Deletion]:
-        planned = list(blob_cleanup.plan_deletions(blobs, needs.list_unneeded(blobs), needs.retained))
+        planned = self._plan(needs, blobs, needs.list_unneeded(blobs))
         disk_bytes = min((shutil.disk_usage(root).total for root in self._files.list_roots()), default=0)
         return planned if is_urgent else blob_cleanup.trim_cache(blobs, planned, disk_bytes, SystemClock().wall())
 
@@ -228,9 +242,16 @@ class ImageStores:
         async with self._lock:
             if (needs := await self._settle()) is None or not choose(needs, self.blobs):
                 return []
+            deadline = SystemClock().monotonic() + CONFIRMATION_VALID_S
             if not await self._needed.refresh() or (needs := await self._settle()) is None:
                 return []
-            deleted = await asyncio.to_thread(self._files.delete, partial(choose, needs))
+
+            def choose_in_time(blobs: Blobs) -> list[Deletion]:
+                if SystemClock().monotonic() >= deadline:
+                    raise TimeoutError("the list of needed images expired during the cleanup")
+                return choose(needs, blobs)
+
+            deleted = await asyncio.to_thread(self._files.delete, choose_in_time)
             await self.scan()
             return deleted
 
@@ -242,9 +263,11 @@ class ImageStores:
         before, self._settled, blobs, now = self._settled or needs, needs, self.blobs, SystemClock().wall()
         old, new = (each.retained | each.optional.keys() for each in (before, needs))
         self.displaced &= needs.optional.keys()
-        listed = {
-            key for key in blob_cleanup.list_image_blobs(blobs, needs.current | (new - old)) if blobs[key].is_leased
-        }
+        self._known_parts = blob_cleanup.track_parts(blobs, needs.retained | (new & blobs.keys()), self._known_parts)
+        # If an image was already current and complete, its lease is from another upload, which may await a new service.
+        renewed, self._settled_held = before.current & needs.current & self._settled_held, self.held
+        arrived = blob_cleanup.list_image_blobs(blobs, needs.current | (new - old) | (new & before.current))
+        listed = {key for key in arrived - renewed if blobs[key].is_leased}
         dropped = {key for key in old - new if key in blobs and not blobs[key].is_leased}
         if listed or dropped:
             await asyncio.to_thread(self._files.set_times, listed | (dropped & before.current), blobs, now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -11,16 +12,17 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceRequest
+from swarmbus.addons.images.archive import load_archive
+from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceLimit, SpaceRequest
 from swarmbus.addons.images.stack_store import StackBlobStore
 from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, BlobStore, StoreFull, lock_directory
 from swarmbus.agent.core import blob_cleanup
 from swarmbus.agent.core.blob_cleanup import OLD_IMAGES_MAX
 from swarmbus.agent.core.cleanup import Retention
-from swarmbus.agent.shell import image_copies
+from swarmbus.agent.shell import blob_files, image_copies, image_stores
 from swarmbus.agent.shell.image_stores import ImageStores
 from swarmbus.agent.shell.needed_images import NeededImages
-from swarmbus.kit.errors import DeadlineExceeded
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument
 from swarmbus.kit.messages.needed_images import ImageInstructions, ImageReport, NeededImageList
 from swarmbus.kit.messages.session import HeartbeatReply
 from swarmbus.kit.model.states import TaskState
@@ -29,7 +31,7 @@ from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.images.push import build_image_store_spec
-from tests.shell.images.test_stack_images import age, digest_of, upload
+from tests.shell.images.test_stack_images import age, digest_of, pack, upload
 from tests.support.components.image_nodes import ImageNode, served
 from tests.support.running import run_async
 from tests.support.waiting import eventually
@@ -237,3 +239,91 @@ def test_recent_uploads_may_exceed_cache_share() -> None:
     planned = list(blob_cleanup.plan_deletions(blobs, blobs, ()))
     assert blob_cleanup.trim_cache(blobs, planned, 100, 10.0) == planned[:1]
     assert blob_cleanup.trim_cache(blobs, planned, 100, YEAR_S) == planned
+
+
+@pytest.mark.parametrize("was_read", [False, True])
+def test_layers_outlive_corrupt_manifest_of_needed_image(tmp_path: Path, *, was_read: bool) -> None:
+    async def test(node: Node) -> None:
+        image, _ = map(node.add, "ab")
+        await node.receive(NeededImageList(current=(image,)))
+        if was_read:
+            await node.collect()
+        (node.store.directory / image.partition("@")[2]).write_bytes(b"rotten")
+        age(node.store, YEAR_S)
+        await node.collect()
+        await node.stores.remove_corrupt_blobs()
+        await node.collect()
+        assert {digest_of(b"a"), digest_of(b"shared")} <= set(node.store.list_digests())
+        await node.receive(NeededImageList())
+        await node.collect()
+        assert not node.store.list_digests()
+
+    run(tmp_path, test)
+
+
+def test_second_push_of_current_image_outlives_its_service(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        await node.receive(NeededImageList(current=tuple(map(node.add, "ab"))))
+        await node.collect()
+        image = node.add("a")
+        await node.collect()
+        await node.receive(NeededImageList())
+        assert await node.collect() == keys(image)
+
+    run(tmp_path, test)
+
+
+def test_failed_upload_releases_only_its_own_leases(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        earlier, failing = node.store.put([b"earlier"]), node.store.start_upload()
+        with pytest.raises(InvalidArgument):
+            load_archive(node.store, io.BytesIO(pack({"a": b"earlier", "b": b"own", "c": b"own"})))
+        node.store.lease_blob(later := failing.put([b"later"]))
+        failing.release_leases()
+        await node.collect()
+        assert set(node.store.list_digests()) == {earlier, later}
+
+    run(tmp_path, test)
+
+
+def test_upload_discards_files_that_its_image_does_not_use(tmp_path: Path) -> None:
+    store, contents = BlobStore(tmp_path), b'[{"Config": "config", "Layers": []}]'
+    other = store.put([b"other"])
+    archive = pack({"config": b"{}", "index.json": b"index", "other": b"other", "manifest.json": contents})
+    assert {load_archive(store, io.BytesIO(archive)), digest_of(b"{}"), other} == set(store.list_digests())
+
+
+def test_cleanup_fails_when_store_is_locked_or_list_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(node: Node) -> None:
+        node.add("a")
+        age(node.store, YEAR_S)
+        with lock_directory(node.store.directory), pytest.raises(TimeoutError, match="locked"):
+            await node.collect()
+        with pytest.raises(TimeoutError, match="expired"):
+            await node.collect()
+        assert len(node.store.list_digests()) == 3
+
+    monkeypatch.setattr(blob_files, "LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(image_stores, "CONFIRMATION_VALID_S", 0.0)
+    run(tmp_path, test)
+
+
+def test_upload_frees_cache_of_other_stack_last_and_only_if_it_then_fits(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        stores = [StackBlobStore(tmp_path / "stack-images", each) for each in ("own", "other")]
+        for years, store in enumerate(stores, 1):
+            upload(store, b"layer")
+            age(store, years * YEAR_S)
+        for missing, remaining in ((1, [0, 3]), (1 << 30, [0, 3]), (1, [0, 0])):
+            request = SpaceRequest(missing_bytes=missing, limit=SpaceLimit.ALL_STACKS, own_stacks=("own",))
+            await node.stores.free_space_for(request)
+            assert [len(each.list_digests()) for each in stores] == remaining
+
+    run(tmp_path, test)
+
+
+def test_agent_limits_memory_for_manifests_of_each_stack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blob_files, "STACK_PARTS_MAX", 2)
+    for stack, layer in (("a", b"1"), ("a", b"2"), ("b", b"1")):
+        upload(StackBlobStore(tmp_path / "stack-images", stack), layer)
+    assert sorted(key[0] for key, blob in blob_files.BlobFiles(tmp_path).scan().items() if blob.parts) == ["a", "b"]
