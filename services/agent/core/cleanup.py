@@ -26,7 +26,7 @@ class Retention:
     rollback: frozenset[str] = frozenset()
     """The images that only a rollback needs."""
     stored: frozenset[str] = frozenset()
-    """The rollback images that are known to be complete in an image store, so that they can be unpacked again."""
+    """The needed images that are known to be complete in an image store, so that they can be unpacked again."""
     is_urgent: bool = False
     """Whether to free everything possible, because a disk is low or a user requested it."""
 

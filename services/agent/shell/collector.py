@@ -100,5 +100,5 @@ class DiskCollector:
             return Retention(current=current, is_urgent=is_urgent)
         current = current.union(listed.current)
         rollback = frozenset(listed.rollback) - current
-        stored = rollback.intersection(self._stored_images())
+        stored = frozenset(self._stored_images())
         return Retention(is_known=True, current=current, rollback=rollback, stored=stored, is_urgent=is_urgent)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -150,3 +151,14 @@ def test_task_frees_space_before_it_is_rejected(tmp_path: Path) -> None:
 
     with SmallDisk(tmp_path / "state", 5 * SIZE):
         run_on_node(tmp_path, scenario)
+
+
+def test_unrecorded_tree_stays_while_it_may_be_last_copy(tmp_path: Path) -> None:
+    (tree := tmp_path / "trees/old").mkdir(parents=True)
+    lost, later = (frozenset({f"127.0.0.1:4250/shop:1@sha256:{each * 64}"}) for each in "ab")
+    cache, retention = AppCache(tmp_path, tuple), replace(URGENT, current=lost)
+    assert not cache.plan_removals(retention).directories
+    assert cache.plan_removals(replace(retention, stored=lost)).directories == {"old"}
+    assert cache.plan_removals(replace(retention, current=later)).directories == {"old"}
+    os.utime(tree, (1, 1))
+    assert cache.plan_removals(retention).directories == {"old"}

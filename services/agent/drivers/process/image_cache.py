@@ -21,9 +21,13 @@ import msgspec
 
 from swarmbus.agent.core.cleanup import CacheRemovals, Retention, plan_cache_removals
 from swarmbus.agent.taskd.files import remove_tree
+from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
+from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import sync_directory, write_atomic
 
 PARTIAL_PREFIX: Final = ".half-"
+UNRECORDED_RETENTION_S: Final = 7 * 86400.0
+"""How long after its last use version 0.4.0 retained a directory."""
 
 
 class ImageCache(ABC):
@@ -41,6 +45,8 @@ class ImageCache(ABC):
         """Never held during I/O, because the event loop takes it."""
         self._holds: Counter[str] = Counter()
         self._claims: dict[str, set[str]] = {}
+        self._first_images: frozenset[str] | None = None
+        """The current images in the first list. A later image has no directory from version 0.4.0."""
         self._unsaved: dict[Path, bytes] = {}
         """The records that a full disk had no space for. Each cleanup tries to write them."""
 
@@ -88,7 +94,21 @@ class ImageCache(ABC):
             return CacheRemovals()
         used.update(self._used())
         retained = {self._get_record_path(image).name for image in held | retention.unpacked}
+        if self._may_lack_image(retention, records):
+            used.update(filter(self._was_recently_used, names.difference(*records.values())))
         return plan_cache_removals(retention, names, records, retained, used)
+
+    def _may_lack_image(self, retention: Retention, records: Collection[str]) -> bool:
+        """Return whether a directory without a record may be the last copy of a current image."""
+        if self._first_images is None and retention.is_known:
+            self._first_images = frozenset(filter(is_in_builtin_registry, retention.current))
+        unstored = retention.current.intersection(self._first_images or ()) - retention.stored
+        return any(self._get_record_path(image).name not in records for image in unstored)
+
+    def _was_recently_used(self, name: str) -> bool:
+        with suppress(FileNotFoundError):
+            return abs(SystemClock().wall() - (self._entries / name).stat().st_mtime) < UNRECORDED_RETENTION_S
+        return False
 
     def free(self, retention: Retention) -> None:
         with self._guard:
