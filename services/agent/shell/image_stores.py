@@ -83,7 +83,9 @@ class ImageStores:
 
     def list_stored_images(self) -> list[str]:
         listed = self._needed.get()
-        return [image for image in (listed.current + listed.rollback if listed else ()) if get_store_key(image) in self.held]
+        return [
+            image for image in (listed.current + listed.rollback if listed else ()) if get_store_key(image) in self.held
+        ]
 
     async def scan(self, *, if_changed: bool = False) -> None:
         """Update ``blobs`` and ``held``. A store that can't be read has no copies."""

@@ -14,8 +14,8 @@ import pytest
 from swarmbus.agent.core.cleanup import Retention
 from swarmbus.agent.drivers.api import NoSpace, Temporary
 from swarmbus.agent.drivers.docker import owned_images
-from swarmbus.kit.model.networking.engine_names import BUILD_LABEL
 from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.operations.images.docker_command import build_image
 from tests.support.components.docker_node import Node, node_on
 from tests.support.fakes.registry import Registry, credentials, one_registry
 from tests.support.running import run_async
@@ -159,19 +159,24 @@ def test_image_is_pulled_again_when_cleanup_races_with_task(
     run_async(scenario())
 
 
-def test_cleanup_removes_replaced_builds_of_deployments(engine: DockerEngine, tmp_path: Path) -> None:
-    def build(name: str, version: str, *flags: str) -> set[str]:
-        before = list_ids(engine)
-        (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\nCOPY Dockerfile /{name}{version}\n")
-        engine.cli("build", "--tag", name, *flags, str(tmp_path))
-        return list_ids(engine) - before
+def test_cleanup_removes_replaced_builds_of_deployments(
+    engine: DockerEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{engine.socket}")
+    (source := tmp_path / "source").mkdir()
+    (source / "data").touch()
 
     async def scenario() -> None:
         retained = list_ids(engine)
         async with node_on(engine, tmp_path / "state") as node:
             for version in "12":
-                retained |= build("mine", version)
-                latest = build("shop-web", version, "--label", f"{BUILD_LABEL}=shop-web")
+                before, start = list_ids(engine), f"FROM {IMAGE}\nCOPY data /mine{version}\n"
+                (source / "Dockerfile").write_text(start)
+                engine.cli("build", str(source))  # The legacy builder reuses this untagged image as a step.
+                retained |= list_ids(engine) - before
+                (source / "Dockerfile").write_text(f"{start}COPY data /web\n")
+                await build_image("shop-web", "--tag", "shop-web", str(source))
+                latest = list_ids(engine) - before
                 await node.driver.free_storage(NOTHING)
         assert list_ids(engine) == retained | latest
 

@@ -7,7 +7,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
-import pytest
 from msgspec.structs import replace
 
 from swarmbus.agent.core.cleanup import Retention
@@ -16,6 +15,7 @@ from swarmbus.agent.drivers.docker.attach import EngineError
 from swarmbus.agent.drivers.docker.image_rules import EngineImage
 from swarmbus.agent.drivers.docker.owned_images import OwnedImages
 from swarmbus.agent.drivers.docker.state import EngineInfo
+from swarmbus.kit.model.networking.engine_names import format_build_tags
 from tests.support.running import run_async
 
 WEB = EngineImage(id="sha256:" + "a" * 64, names=frozenset({"web:latest"}), layers=("base",))
@@ -71,15 +71,18 @@ def test_pulled_image_is_removed_only_when_nothing_protects_it(tmp_path: Path) -
         assert not is_removed(tmp_path, retention=Retention(is_known=True, current=frozenset({name})))
 
 
-@pytest.mark.parametrize("is_containerd", [True, False])
-def test_built_images_exclude_base_and_derived_images(is_containerd: bool) -> None:
-    def find(*images: EngineImage) -> list[str]:
-        return list(image_rules.find_built_images({each.id: each for each in images}, is_containerd=is_containerd))
+def test_built_images_exclude_copied_derived_and_reused_images() -> None:
+    def find(*images: EngineImage, engine: str = "here") -> list[str]:
+        return list(image_rules.find_built_images({each.id: each for each in images}, engine))
 
-    base, step = EngineImage(id="base", tagged_at=20), EngineImage(id="step", parent="base")
-    built = replace(WEB, built_as="web", parent="step", created_at=10)
+    first, last = (frozenset({each}) for each in format_build_tags("here", "web"))
+    reused, step = EngineImage(id="reused"), EngineImage(id="step", parent="reused", names=first)
+    built = replace(WEB, built_as="web", parent="step", names=WEB.names | last)
     derived = EngineImage(id="derived", built_as="web", layers=("base", "more"))
-    assert find(base, step, built, derived) == [built.id, "step"]
+    assert find(reused, step, built, derived) == [built.id, "step"]
+    assert find(reused, replace(step, names=frozenset()), built) == [built.id]
+    assert find(step, built, engine="elsewhere") == []
+    assert find(replace(built, names=WEB.names)) == []
     assert find(replace(built, names=frozenset()), replace(derived, names=WEB.names)) == []
 
 

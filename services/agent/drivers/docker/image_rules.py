@@ -7,14 +7,11 @@ state uses it, and no other image that stays was built on it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final
 
 from msgspec import Struct
 
+from swarmbus.kit.model.networking.engine_names import format_build_tags
 from swarmbus.kit.model.syntax.image_names import DEFAULT_TAG, SHORT_DIGEST, split_image
-
-BUILD_DURATION_MAX_S: Final = 3600.0
-"""An image that is this much older than its child isn't a step of the same build."""
 
 
 class EngineImage(Struct, frozen=True, kw_only=True):
@@ -25,8 +22,6 @@ class EngineImage(Struct, frozen=True, kw_only=True):
     """Only the legacy builder and ``docker commit`` record a parent."""
     layers: tuple[str, ...] = ()
     created_at: float = 0.0
-    tagged_at: float = 0.0
-    """0 if the image was never tagged. The containerd store also sets it when an image is added or loses its name."""
     built_as: str = ""
     """The value of ``BUILD_LABEL``, which derived images inherit."""
     size_bytes: int = 0
@@ -61,22 +56,14 @@ def find_image_ids(images: Mapping[str, EngineImage], references: Iterable[str])
     }
 
 
-def find_built_images(images: Mapping[str, EngineImage], *, is_containerd: bool) -> Iterator[str]:
-    """Yield the IDs of the latest images that deployments built, and of the legacy builder's steps toward them."""
-    labeled = [each for each in images.values() if each.built_as]
-    for image in labeled:
-        if normalize_name(image.built_as.partition("@")[0]) not in image.names:
-            continue
-        bases = (each for each in labeled if each.built_as == image.built_as)
-        if any(each.id == image.parent or (image.is_built_on(each) and image.layers != each.layers) for each in bases):
-            continue  # A user may have extended the image under the same name.
-        yield image.id
-        step = images.get(image.parent)
-        while step and not step.names and image.created_at - step.created_at <= BUILD_DURATION_MAX_S:
-            if step.tagged_at > (image.created_at if is_containerd else 0):
-                break  # This is a base image that has lost its name.
-            yield step.id
-            step = images.get(step.parent)
+def find_built_images(images: Mapping[str, EngineImage], engine_id: str) -> Iterator[str]:
+    """Yield the IDs of the latest images that deployments built on this engine, and of the steps that they added."""
+    for image in images.values():
+        first, last = format_build_tags(engine_id, image.built_as)
+        if last in image.names:
+            yield image.id
+            steps = list(_iter_ancestors(images, image.id))
+            yield from steps[: next((count for count, each in enumerate(steps, 1) if first in images[each].names), 0)]
 
 
 def select_removable(

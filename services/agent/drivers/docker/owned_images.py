@@ -229,8 +229,7 @@ class OwnedImages:
         # A user may add a removed image or name again, so drop it from the record.
         record.images = {key: names & images[key].names for key, names in record.images.items() if key in images}
         self._logins = {key: login for key, login in self._logins.items() if key in record.images}
-        is_containerd = self._engine.info is not None and self._engine.info.uses_containerd_store
-        for image_id in image_rules.find_built_images(images, is_containerd=is_containerd):
+        for image_id in image_rules.find_built_images(images, self._engine.info.id if self._engine.info else ""):
             record.images.setdefault(image_id, frozenset())
         interrupted = {name: record.pulls.pop(name) for name in record.pulls.keys() - self._pulling.keys()}
         for name, image_id in image_rules.find_image_ids(images, interrupted).items():

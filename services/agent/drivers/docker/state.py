@@ -48,6 +48,7 @@ class ContainerdInfo(msgspec.Struct, frozen=True):
 
 
 class EngineInfo(msgspec.Struct, frozen=True):
+    id: str = msgspec.field(default="", name="ID")
     version: str = msgspec.field(default="", name="ServerVersion")
     labels: list[str] | None = msgspec.field(default=None, name="Labels")
     storage: str = msgspec.field(default="", name="Driver")
@@ -113,17 +114,12 @@ class _ImageLayers(msgspec.Struct, frozen=True):
     layers: tuple[str, ...] | None = msgspec.field(default=None, name="Layers")
 
 
-class _ImageMetadata(msgspec.Struct, frozen=True):
-    tagged_at: str = msgspec.field(default="", name="LastTagTime")
-
-
 class InspectedImage(ImageSummary, frozen=True):
     parent: str = msgspec.field(default="", name="Parent")
     created_at: str = msgspec.field(default="", name="Created")
     size: int = msgspec.field(default=0, name="Size")
     config: ContainerConfig | None = msgspec.field(default=None, name="Config")
     root: _ImageLayers = msgspec.field(default=_ImageLayers(), name="RootFS")
-    metadata: _ImageMetadata = msgspec.field(default=_ImageMetadata(), name="Metadata")
 
     def to_engine_image(self) -> EngineImage:
         return EngineImage(
@@ -132,7 +128,6 @@ class InspectedImage(ImageSummary, frozen=True):
             parent=self.parent,
             layers=self.root.layers or (),
             created_at=parse_engine_timestamp(self.created_at),
-            tagged_at=parse_engine_timestamp(self.metadata.tagged_at),
             built_as=((self.config or ContainerConfig()).labels or {}).get(BUILD_LABEL, ""),
             size_bytes=self.size,
         )

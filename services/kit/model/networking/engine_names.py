@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Final
 
 NETWORK_PREFIX: Final = "swarmbus-"
@@ -14,10 +15,7 @@ STANDALONE_LABEL: Final = "swarmbus.guest.id"
 ATTACHMENTS_LABEL: Final = "swarmbus.guest.places"
 """The label that describes a standalone container's network attachments."""
 BUILD_LABEL: Final = "swarmbus.build"
-"""The label of an image that a deployment built. Its value is ``NAME@CHECKSUM``.
-
-The checksum of the Dockerfile distinguishes a build with more steps from a user's image that inherited the label.
-"""
+"""The label of an image that a deployment built. Its value is the image's name."""
 GLIBC_LABEL: Final = "swarmbus.glibc"
 """The engine label with the version of a node's glibc, which determines the compiled packages that it can run.
 
@@ -44,3 +42,12 @@ def to_engine_network_name(network_id: str) -> str:
 
 def is_cluster_network(network: str) -> bool:
     return network.startswith(NETWORK_PREFIX)
+
+
+def format_build_tags(engine_id: str, name: str) -> tuple[str, str]:
+    """Return the tags of the first and the last image that a deployment's latest build added to an engine.
+
+    Unlike a label, they aren't part of the image, and they are invalid on any other engine.
+    """
+    prefix = f"swarmbus-build:{zlib.crc32(engine_id.encode()):08x}-{zlib.crc32(name.encode()):08x}"
+    return f"{prefix}-first", f"{prefix}-last"

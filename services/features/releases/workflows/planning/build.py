@@ -6,10 +6,8 @@ runs that image, which must be built and pushed separately.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
-from pathlib import Path
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from typing import IO, ClassVar, NamedTuple, Protocol, Self, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
@@ -17,14 +15,13 @@ from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.networking.engine_names import BUILD_LABEL
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax import image_names
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
-from swarmbus.operations.images.docker_command import run_docker
+from swarmbus.operations.images.docker_command import build_image
 from swarmbus.operations.images.platforms import choose_image_platform
 from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.build import ImageBuildOptions
@@ -142,8 +139,7 @@ async def build_and_push(
         owners = [each for each in specs if each.annotations.name in services]
         platform = choose_image_platform(await context.client.nodes.list(stale=True), owners)
         flags = [arg for name in names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
-        # The label lets a node on this host remove the image after a later build has taken its name.
-        await run_docker("build", *flags, "--label", _format_build_label(names[0], options), *options, output=log)
+        await build_image(names[0], *flags, *options, output=log)
         stack = specs[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
         references, found = await push.push_image(context, *names, stack=stack)
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
@@ -155,14 +151,6 @@ async def build_and_push(
         return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
     return tuple(map(with_pushed_image, specs))
-
-
-def _format_build_label(name: str, options: Sequence[str]) -> str:
-    dockerfile = options[options.index("--file") + 1] if "--file" in options else f"{options[-1]}/Dockerfile"
-    checksum = 0
-    with suppress(OSError):  # Docker reports a missing file.
-        checksum = zlib.crc32(Path(dockerfile).read_bytes())
-    return f"{BUILD_LABEL}={name}@{checksum:08x}"
 
 
 async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple[str, RegistryImage]:
