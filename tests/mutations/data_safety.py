@@ -18,6 +18,27 @@ def _image_bug(file: str, description: str, before: str, after: str, test: str) 
 
 DATA_SAFETY = (
     _image_bug(
+        "shell/image_stores.py",
+        "the layers of a corrupt manifest are deleted",
+        ".union(*damaged)",
+        "",
+        "layers_outlive_corrupt_manifest_of_needed_image",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "a repeated push loses its lease",
+        "arrived - renewed",
+        "arrived",
+        "second_push_of_current_image_outlives_its_service",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "blobs are deleted with an expired list",
+        "SystemClock().monotonic() >= deadline",
+        "False",
+        "cleanup_fails_when_store_is_locked_or_list_expires",
+    ),
+    _image_bug(
         "core/blob_cleanup.py",
         "a shared layer is deleted with an unneeded image",
         "not users[key] and ",

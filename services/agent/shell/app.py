@@ -26,7 +26,7 @@ from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.host_facts import read_host_facts
 from swarmbus.agent.shell.host_firewall import HostFirewallMonitor
 from swarmbus.agent.shell.host_records import HostRecords
-from swarmbus.agent.shell.image_copies import ImageCopier, restart_evicting_stores
+from swarmbus.agent.shell.image_copies import ImageCopier, find_evicting_stores
 from swarmbus.agent.shell.image_stores import ImageStores
 from swarmbus.agent.shell.lease_client import LeaseClient
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
@@ -143,9 +143,8 @@ class AgentApp(DeferredReadinessMixin):
             copies=self._create_copy_context(),
         )
         self._disks = DiskUsageMonitor(self._list_storage_directories, self._on_disks_checked)
-        self._usage = TaskUsageMonitor(
-            runtime.clock, self.tasks.entries, kills_file=settings.state_dir / "worker" / "memory-kills.json"
-        )
+        kills_file = settings.state_dir / "worker" / "memory-kills.json"
+        self._usage = TaskUsageMonitor(runtime.clock, self.tasks.entries, kills_file=kills_file)
         self._metrics = MetricCommandRunner(runtime.clock, self.tasks.entries)
         self._image_stores = self._create_image_stores()
         self._image_copier = ImageCopier(runtime.clock, self._needed_images, self._image_stores)
@@ -276,7 +275,9 @@ class AgentApp(DeferredReadinessMixin):
 
     async def serve(self) -> None:
         """Maintain a session with the leader, and keep the tasks running."""
-        adopted = list(self.tasks.entries.values())
+        evicting = find_evicting_stores(self._settings.state_dir / "worker", self.tasks.entries.values())
+        for entry in evicting:
+            self.tasks.restart(entry, "the image store runs an earlier version")
         work = [
             self._owner.spawn("session", self._session.run()),
             self._owner.spawn("facts", self._watch_role_and_certificate()),
@@ -292,13 +293,9 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("downtime", self._downtime.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
-            self._owner.spawn("image copies", self._image_copier.run()),
+            self._owner.spawn("image copies", self._image_copier.run(evicting)),
             self._owner.spawn("image stores", self._image_stores.serve()),
             self._owner.spawn("image verification", self._image_stores.verify_periodically()),
-            self._owner.spawn(
-                "earlier stores",
-                restart_evicting_stores(self._settings.state_dir / "worker", adopted, self._image_stores),
-            ),
         ]
         if self._use_firewall:
             monitor = self._host_firewall.run(self._session.check_description)

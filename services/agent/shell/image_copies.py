@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, is_server_marked
+from swarmbus.addons.images.store import is_server_marked
 from swarmbus.agent.core.blob_cleanup import list_missing_parts
 from swarmbus.agent.shell.image_stores import ImageStores
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.shell.needed_images import NeededImages
-from swarmbus.kit.errors import DeadlineExceeded, SwarmError
+from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.messages.needed_images import ImageReport, NeededImageList
 from swarmbus.kit.messages.session import HeartbeatReply
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import encode_stack_name, get_store_key, parse_registry_host
-from swarmbus.kit.model.workloads.stack_image_store import LIMIT_VARIABLE
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES
@@ -31,10 +29,6 @@ RETRY_FIRST_S: Final = 2.0
 RETRY_LONGEST_S: Final = 300.0
 READ_TIMEOUT_S: Final = 330.0
 """Exceeds the time for which a store waits for busy peers."""
-STORE_CHECK_S: Final = 15.0
-"""Long enough for a new server to mark itself."""
-EVICTION_RISK_SHARE: Final = 0.01
-"""Version 0.4.0 evicts at 10% or 50% of the available space. A store below this share is far from both."""
 
 
 class ImageCopier:
@@ -90,10 +84,13 @@ class ImageCopier:
             self._leader_list_id, self._fetch = "", ()
             self._needed.set(None)
 
-    async def run(self) -> None:
+    async def run(self, evicting: Sequence[ManagedTask] = ()) -> None:
+        """Make the requested copies, but none until the ``evicting`` stores have stopped."""
         while True:
             await self._has_fetches.wait()
             self._has_fetches.clear()
+            if any(each.controller is not None and not each.machine.status.state.terminal for each in evicting):
+                continue  # The next heartbeat repeats the request.
             for image in self._fetch:
                 key = get_store_key(image)
                 if image in self._fetch and key not in self._stores.held and key not in self._list_declined():
@@ -137,21 +134,14 @@ async def _request_blob(image: str, kind: str, key: str) -> None:
         raise ValueError(start.rpartition(b"\r\n\r\n")[2].decode(errors="replace") or "the store didn't respond")
 
 
-async def restart_evicting_stores(worker_dir: Path, adopted: Iterable[ManagedTask], images: ImageStores) -> None:
-    """Stop the store tasks that still run version 0.4.0 before they are large enough to evict needed blobs.
-
-    Until then, they keep running after an upgrade, like every other task.
-    """
-    stores = [x for x in adopted if isinstance(classify_system_task(x.spec.task), ImageStore | StackImageStore)]
-    while stores := [each for each in stores if each.machine.status.state is TaskState.RUNNING]:
-        await asyncio.sleep(STORE_CHECK_S)
-        used = sum(max(each.size_bytes, STACK_BLOB_BYTES_MIN) for each in images.blobs.values())
-        has_own_limit = any(LIMIT_VARIABLE in each for x in stores for each in x.spec.task.container.env)
-        with suppress(OSError):
-            if has_own_limit or used > EVICTION_RISK_SHARE * shutil.disk_usage(worker_dir).free:
-                break
-    for entry in stores:
-        with suppress(OSError, SwarmError):  # The task has stopped in the meantime.
-            if entry.controller is not None and not is_server_marked(worker_dir / "process" / entry.task.id / "work"):
-                Log("images").info("restarting an image store of an earlier version", task=entry.task.id)
-                await entry.controller.terminate()
+def find_evicting_stores(worker_dir: Path, adopted: Iterable[ManagedTask]) -> list[ManagedTask]:
+    """Return the store tasks that still run version 0.4.0, which evicts needed blobs to fit an incoming one."""
+    found = []
+    for entry in adopted:
+        state = entry.machine.status.state
+        is_running = state is TaskState.RUNNING or (state is TaskState.STARTING and entry.was_running)
+        if is_running and isinstance(classify_system_task(entry.spec.task), ImageStore | StackImageStore):
+            with suppress(OSError):  # The task has been removed.
+                if not is_server_marked(worker_dir / "process" / entry.task.id / "work"):
+                    found.append(entry)
+    return found

@@ -86,15 +86,18 @@ class MixedCluster:
         swarm.swarmctl("volume", "pin", "--force", "data", swarm.names[-1], source=previous)
         self.back_up("first", previous, "--to", f"n1:{directory}/backups")
 
-    def tasks(self) -> dict[str, int]:
+    def tasks(self, services: tuple[str, ...] = LONG_RUNNING) -> dict[str, int]:
         """Return the process IDs of the long-running tasks by task ID."""
         with BlockingClient(self.swarm.control_socket("n1")) as client:
-            tasks = [task for service in LONG_RUNNING for task in client.services.tasks(service)]
+            tasks = [task for service in services for task in client.services.tasks(service)]
         return {task.id: task.status.pid for task in tasks if task.status.state is TaskState.RUNNING}
 
     def upgrade(self, name: str, source: Path) -> None:
-        """Upgrade a node with the swarmctl from ``source``, and verify that it runs that release with the same tasks."""
-        before = self.tasks()
+        """Upgrade a node with the swarmctl from ``source``, and verify that it runs that release with the same tasks.
+
+        Only the node's image store may be replaced, because that of version 0.4.0 evicts needed images.
+        """
+        before, stores = self.tasks(), self.tasks(("images",))
         digest = compute_package_digest(source / "swarmbus")
         assert self.swarm.read_running_digest(name) != digest, "the upgrade would change nothing"
         self.swarm.swarmctl("node", "upgrade", name, source=source)
@@ -103,7 +106,12 @@ class MixedCluster:
             lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
             "every node has registered with the current leader",
         )
-        assert self.tasks() == before
+        stopped = [task for task, pid in stores.items() if not Path("/proc", str(pid)).exists()]
+        assert len(stopped) <= (1 if source == ROOT else 0)
+        for task in stopped:
+            del before[task]
+        wait_until(lambda: len(self.tasks(("images",)).keys() - stopped) == len(stores), "every image store runs")
+        assert self.tasks() == before | self.tasks(("images",))
         assert all(Path("/proc", str(pid)).exists() for pid in before.values())
 
     def use_clients(self, source: Path, via: str) -> None:
@@ -181,7 +189,9 @@ def test_upgrade_from_previous_release_keeps_tasks_and_jobs_and_loses_no_request
     """The nodes share an installation, so new tasks run this release on both after the first upgrade."""
     with mixed_cluster(tmp_path, previous, managers=2, workers=0, shared=True) as cluster:
         with cluster.under_load():
+            stores = cluster.tasks(("images",))
             cluster.upgrade("n2", ROOT)
+            assert len(stores.keys() - cluster.tasks().keys()) == 1
             cluster.use_clients(previous, via="n2")
             cluster.use_clients(ROOT, via="n1")
         cluster.restart_addons()

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from swarmbus import service_spec
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceLimit, SpaceRequest
 from swarmbus.addons.images.stack_store import StackBlobStore
@@ -218,20 +219,14 @@ def test_agent_copies_image_and_replaces_corrupt_blob(tmp_path: Path) -> None:
         run(tmp_path, test)
 
 
-def test_only_store_of_earlier_version_is_restarted_once_it_grows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(image_copies, "STORE_CHECK_S", 0.0)
-    entries = [Mock(task=Mock(id=name), controller=AsyncMock()) for name in ("old", "new")]
+def test_only_store_of_earlier_version_is_restarted(tmp_path: Path) -> None:
+    entries = [Mock(task=Mock(id=name)) for name in ("old", "new", "user")]
     for entry in entries:
         entry.spec, entry.machine.status.state = build_image_store_spec(), TaskState.RUNNING
         (tmp_path / "process" / entry.task.id / "work").mkdir(parents=True)
-    images = Mock()
-    images.blobs.values.side_effect = [[], [blob_cleanup.Blob(1 << 60, 0.0)]]
+    entries[-1].spec = service_spec("images", command=("true",))
     with lock_directory(tmp_path / "process/new/work"):
-        run_async(image_copies.restart_evicting_stores(tmp_path, entries, images))
-    assert images.blobs.values.call_count == 2
-    assert [each.controller.terminate.await_count for each in entries] == [1, 0]
+        assert image_copies.find_evicting_stores(tmp_path, entries) == entries[:1]
 
 
 def test_recent_uploads_may_exceed_cache_share() -> None:
