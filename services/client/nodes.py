@@ -39,6 +39,10 @@ class Nodes:
         request = control.ListRequest(filters=filters, stale=stale)
         return (await self._connection.call(control.LIST_NODES, request)).nodes
 
+    async def get_image_copy_state(self, ref: str) -> control.ImageCopyState:
+        """Return the progress of copying the images that only this node serves, or an empty string if there are none."""
+        return (await self._connection.call(control.GET_NODE, control.GetRequest(ref=ref))).image_copies
+
     async def list_usage(self) -> tuple[NodeUsage, ...]:
         """Return the CPU, memory, and disk usage of each connected node's host, as of its last heartbeat.
 

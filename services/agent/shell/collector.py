@@ -19,7 +19,10 @@ from swarmbus.kit.runtime.log import Log
 PAUSE_S: Final = 2.0
 """The minimum time between background cleanups, so that a rolling update causes few of them."""
 STORE_TIMEOUT_S: Final = 60.0
-UNKNOWN_LIST: Final = "images can't be freed until the leader reports which ones the cluster needs"
+UNKNOWN_LIST: Final = (
+    "images can't be freed until the leader reports which ones the cluster needs, which takes 6 hours after a cluster "
+    "restore or --force-new-cluster"
+)
 
 
 class DiskCollector:

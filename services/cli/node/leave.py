@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 
+from swarmbus.cli.formatting.image_copies import COPYING, UNVERIFIED
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.node.cleanup import LOG_LEVEL, Reporter, clean_up_node
 from swarmbus.cli.node.progress import open_cli_message_bus, query_status, stop_node
@@ -101,11 +102,17 @@ async def _find_supervisor_pid(bus: ZmqBus, path: str) -> int:
 
 async def _drain_and_demote(link: ManagerLink, report: Reporter) -> None:
     """Drain the node and demote it if it is a manager, and wait for both to finish."""
-    remaining = control.DepartReply()
+    request, remaining = control.DepartRequest(), control.DepartReply()
     last_message = ""
     try:
         async with asyncio.timeout(DRAIN_TIMEOUT_S):
-            while (remaining := await _call_leader(link, control.DepartRequest())).tasks or remaining.is_manager:
+            while True:
+                remaining = await _call_leader(link, request)
+                request = control.DepartRequest(is_draining=remaining.image_copies != "copying")
+                if remaining.image_copies == "unknown":
+                    report(f"warning: {UNVERIFIED}")
+                if not remaining.tasks and not remaining.is_manager:
+                    return
                 if _describe_leave_blockers(remaining) != last_message:
                     last_message = _describe_leave_blockers(remaining)
                     report(last_message)
@@ -118,6 +125,8 @@ async def _drain_and_demote(link: ManagerLink, report: Reporter) -> None:
 
 
 def _describe_leave_blockers(remaining: control.DepartReply) -> str:
+    if remaining.image_copies == "copying":
+        return COPYING
     if remaining.is_manager:
         return "this node is being demoted"
     return f"{format_count(remaining.tasks, 'task')} {'is' if remaining.tasks == 1 else 'are'} still on this node"

@@ -252,6 +252,8 @@ class AgentStreams:
             await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY))
         if request.images is not None and request.images.is_deleting:
             await self._reads.fresh()
+        if (raft := self._leadership.status) is not None and raft.forced_at:
+            self.images.record_rewind(raft.forced_at)
         if request.wants_retained_images:  # The node may have been rolled back to version 0.4.0.
             self.images.remove_report(node)
         return HeartbeatReply(

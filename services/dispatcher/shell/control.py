@@ -80,8 +80,8 @@ VOLUME_REMOVAL_RETRY_S = 1.0
 VOLUME_REMOVAL_TIMEOUT_S = 9.0
 """How long a request waits for a node to remove a volume."""
 
-COPY_WAIT_S = 8.0
-"""How long a drain waits for the node's images to be copied. It is shorter than a client's timeout."""
+COPY_WAIT_S = 5.0
+"""How long a drain is delayed while the node's images are copied, for clients that don't wait for that first."""
 COPY_POLL_S = 0.1
 
 
@@ -123,6 +123,10 @@ class ControlApi:
         def build_node_reply(found: Node) -> control.NodeReply:
             return control.NodeReply(node=nodes.with_manager_status(found, leader.raft))
 
+        def handle_get_node(request: control.GetRequest) -> control.NodeReply:
+            found = object_lookup.find_node(state, request.ref)
+            return replace(build_node_reply(found), image_copies=self._get_copy_state(found.id))
+
         def handle_list_nodes(request: control.ListRequest) -> control.NodeList:
             found = filters.list_nodes(state, request.filters)
             return control.NodeList(nodes=tuple(nodes.with_manager_status(each, leader.raft) for each in found))
@@ -135,12 +139,12 @@ class ControlApi:
         )
         on.write(control.UPDATE_CLUSTER, handle_update_cluster, build_cluster_reply)
         on.read(control.LIST_NODES, handle_list_nodes)
-        on.read(control.GET_NODE, lambda request: build_node_reply(object_lookup.find_node(state, request.ref)))
+        on.read(control.GET_NODE, handle_get_node)
         on.write(
             control.UPDATE_NODE,
-            lambda request: nodes.update_node(state, request, leader.raft, self._describe_drained_images(request)),
+            lambda request: nodes.update_node(state, request, leader.raft),
             build_node_reply,
-            lambda request: _wait_for_copies(partial(self._describe_drained_images, request)),
+            self._wait_for_copies,
         )
         on.write(
             control.REMOVE_NODE,
@@ -386,16 +390,24 @@ class ControlApi:
 
     # -- methods that need more than one read or write
 
-    def _describe_last_images(self, node: str, *, is_drain: bool = False) -> str:
+    def _describe_last_images(self, node: str) -> str:
         if (copies := self._requests.leader.get_image_copies()) is not None:
             with suppress(SwarmError):  # The request itself reports an unknown node.
                 node_id = object_lookup.find_node(self._state, node).id
-                return copies.describe_last_copies(node_id, self._requests.now(), is_drain=is_drain)
+                return copies.describe_last_copies(node_id, self._requests.now())
         return ""
 
-    def _describe_drained_images(self, request: control.UpdateNodeRequest) -> str:
-        is_checked = request.spec.availability is Availability.DRAIN and not request.force
-        return self._describe_last_images(request.node_id, is_drain=True) if is_checked else ""
+    def _get_copy_state(self, node: NodeId) -> control.ImageCopyState:
+        copies = self._requests.leader.get_image_copies()
+        return "" if copies is None else copies.get_copy_state(node, self._requests.now())
+
+    async def _wait_for_copies(self, request: control.UpdateNodeRequest) -> None:
+        """Delay a drain, but never reject it: it deletes no image, and Docker clients can't force it."""
+        if request.spec.availability is Availability.DRAIN and not request.force:
+            for _ in range(int(COPY_WAIT_S / COPY_POLL_S)):
+                if self._get_copy_state(request.node_id) != "copying":
+                    return
+                await asyncio.sleep(COPY_POLL_S)
 
     async def _handle_node_leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
         """Drain the calling node, or remove it after it has stopped."""
@@ -408,14 +420,19 @@ class ControlApi:
                 lambda: nodes.remove_stopped_node(state, node_id, request, requests.leader.raft, requests.now()),
             )
             return control.DepartReply(abandoned=abandoned, stranded=nodes.describe_directories_on_node(state, node_id))
-        images = partial(self._describe_last_images, node_id)
-        await _wait_for_copies(partial(images, is_drain=True))
+        copies: control.ImageCopyState = "" if request.is_draining else self._get_copy_state(node_id)
+        if copies == "copying":
+            # A client of version 0.4.0 keeps waiting only while tasks remain.
+            return control.DepartReply(tasks=max(1, nodes.count_live_tasks(state, node_id)), image_copies=copies)
+        images = "" if request.is_draining else self._describe_last_images(node_id)
         await requests.change(
-            context, lambda: nodes.drain_and_demote_node(state, node_id, requests.leader.raft, images())
+            context, lambda: nodes.drain_and_demote_node(state, node_id, requests.leader.raft, images)
         )
         node = state.nodes.get(node_id)
         is_manager = node is not None and node.role is Role.MANAGER
-        return control.DepartReply(tasks=nodes.count_live_tasks(state, node_id), is_manager=is_manager)
+        return control.DepartReply(
+            tasks=nodes.count_live_tasks(state, node_id), is_manager=is_manager, image_copies=copies
+        )
 
     async def _rotate_secret_or_config(
         self, context: Context, request: payload_messages.RotateSecretRequest | payload_messages.RotateConfigRequest
@@ -494,13 +511,15 @@ class ControlApi:
             )
 
     async def _restore_backup(self, context: Context, request: backup.RestoreRequest) -> backup.RestoreReply:
-        rule = partial(
-            backups.plan_backup_restore,
-            self._state,
-            request.objects,
-            at=request.at or self._requests.now(),
-            has_local_volumes=request.has_local_volumes,
-        )
+        def rule() -> tuple[RequestResult, int]:
+            now = self._requests.now()
+            planned = backups.plan_backup_restore(
+                self._state, request.objects, at=request.at or now, has_local_volumes=request.has_local_volumes
+            )
+            if (copies := self._requests.leader.get_image_copies()) is not None:
+                copies.record_rewind(now)
+            return planned
+
         return backup.RestoreReply(written=(await self._requests.change_with_result(context, rule))[1])
 
     # -- history and diagnosis
@@ -556,10 +575,3 @@ class ControlApi:
         if deleted_id is None:
             raise NotFound(f"no current or deleted object matches {ref!r}")
         return deleted_id
-
-
-async def _wait_for_copies(describe_last_images: Callable[[], str]) -> None:
-    for _ in range(int(COPY_WAIT_S / COPY_POLL_S)):
-        if not describe_last_images():
-            return
-        await asyncio.sleep(COPY_POLL_S)

@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller
@@ -118,9 +119,15 @@ class ReleaseRunner(Controller):
             raise Unimplemented("the leader is in safe mode, and runs no releases")
         start = partial(rules.start_release, state, request, requests.runtime.ids.new("release"))
         by = describe_caller(context.caller)
-        stored = await requests.change(
-            context, lambda: start(find_named_user(state, context.caller.addr), by, requests.now())
-        )
+
+        def evaluate() -> RequestResult:
+            result = start(find_named_user(state, context.caller.addr), by, requests.now())
+            if request.plan.is_rollback and result.ops and (copies := requests.leader.get_image_copies()):
+                for spec in filter(None, (step.spec for step in request.plan.steps)):
+                    copies.check_rollback(spec, requests.now())
+            return result
+
+        stored = await requests.change(context, evaluate)
         assert isinstance(stored, Resource), "a release is stored as a resource"
         return messages.ReleaseReply(release=decode_releases([stored])[0].release)
 

@@ -4,6 +4,8 @@ Reads are linearizable unless the request sets ``stale``. In that case, the rece
 of the store, even without a quorum. After a restart, it first waits until that copy is reasonably up to date.
 """
 
+from typing import Literal
+
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import (
     MANAGERS,
@@ -72,10 +74,15 @@ class ClusterReply(Value, frozen=True, kw_only=True):
     cluster: Cluster
 
 
+ImageCopyState = Literal["", "copying", "failed", "unknown"]
+"""The progress of copying the services' images that only one node serves. Empty if there is nothing to copy."""
+
+
 class NodeReply(Value, frozen=True, kw_only=True):
     """One node, with ``manager_status`` filled in."""
 
     node: Node
+    image_copies: ImageCopyState = ""
 
 
 class NodeList(Value, frozen=True, kw_only=True):
@@ -151,6 +158,8 @@ class DepartRequest(Value, frozen=True, kw_only=True):
     """Whether the node has stopped all of its tasks and can be removed now."""
     keeps_volumes: bool = False
     """Whether to reject the removal if a volume was pinned to the node after it was drained."""
+    is_draining: bool = False
+    """Whether an earlier request has started the drain, so that the images aren't checked again."""
 
 
 class DepartReply(Value, frozen=True, kw_only=True):
@@ -164,6 +173,8 @@ class DepartReply(Value, frozen=True, kw_only=True):
     """A description of the pinned volumes that the cluster lost with the removed node."""
     stranded: str = ""
     """A description of the bind mounts that services last used on the removed node."""
+    image_copies: ImageCopyState = ""
+    """While this is ``copying``, the drain hasn't started."""
 
 
 class CreateServiceRequest(Order, frozen=True, kw_only=True):

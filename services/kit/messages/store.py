@@ -152,6 +152,8 @@ class RaftStatus(Value, frozen=True, kw_only=True):
     """
     forced_count: int = 0
     """The number of times that a new cluster was forced, each of which may have lost committed writes."""
+    forced_at: float = 0.0
+    """When this member last forced a new cluster, in seconds since the epoch, or 0."""
 
 
 class Barrier(Value, frozen=True, kw_only=True):

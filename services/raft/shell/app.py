@@ -212,7 +212,9 @@ class RaftApp:
 
     async def _listen(self) -> None:
         inside = Table(trusted=True)
-        service = StoreService(self.driver, self.roster, self._runtime.clock)
+        service = StoreService(
+            self.driver, self.roster, self._runtime.clock, recovery.read_forced_time(self._directory)
+        )
         service.register(inside)
         watchdog = DispatcherWatchdog(self.driver, self._runtime.clock, timeout_s=self._settings.dispatcher_silence_s)
         inside.on_cast(store.ALIVE, watchdog.record_heartbeat)

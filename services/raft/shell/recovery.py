@@ -34,6 +34,8 @@ FORCED = "forced"
 It prevents a restart with the same settings from forcing another one, which would drop the members that have joined
 since.
 """
+LAST_FORCED = "last-forced"
+"""An empty file whose modification time is when a new cluster was last forced. It is never removed."""
 
 
 class Recovered(Struct, kw_only=True):
@@ -179,12 +181,18 @@ def force_new_cluster(directory: Path, log: Log, survivor: MemberRecord, disk: D
     done = directory / FORCED
     if done.exists():
         return False
+    disk.write_atomic(directory / LAST_FORCED, b"")
     disk.remove(directory / MEETINGS)
     change = MembershipChange(kind=MembershipChangeKind.ONLY, member=survivor, is_counted=True)
     log.append(Entry(encode_membership(change), log.entries.last_index + 1, max(log.term, log.entries.last_term)))
     log.sync()
     disk.write_atomic(done, b"")
     return True
+
+
+def read_forced_time(directory: Path) -> float:
+    path = directory / LAST_FORCED
+    return path.stat().st_mtime if path.exists() else 0.0
 
 
 def rearm_force_new_cluster(directory: Path) -> None:

@@ -38,7 +38,8 @@ other work.
 
 
 class StoreService:
-    def __init__(self, driver: Driver, roster: MembershipController, clock: Clock) -> None:
+    def __init__(self, driver: Driver, roster: MembershipController, clock: Clock, forced_at: float = 0.0) -> None:
+        self._forced_at = forced_at
         self._driver = driver
         self._member = driver.member
         self._machine = driver.member.machine
@@ -178,6 +179,7 @@ class StoreService:
             members=tuple(self._build_member_status(record, leader) for record in self._roster.members()),
             managers=tuple(sorted(self._machine.managers)) if member.is_caught_up else (),
             forced_count=member.log.membership.latest.forced_count,
+            forced_at=self._forced_at,
         )
 
     def _build_member_status(self, record: MemberRecord, leader: NodeId | None) -> store.Member:

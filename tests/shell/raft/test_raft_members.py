@@ -458,6 +458,7 @@ def test_force_new_cluster_keeps_state_and_has_no_effect_on_second_start(tmp_pat
         await survivor.start(force_new_cluster=True)
         await raft_cluster.until(survivor, lambda status: status.leader is not None)
         assert member_ids(await survivor.status()) == {survivor.name, other.name}
+        assert (await survivor.status()).forced_at > (await other.status()).forced_at == 0
 
     run_with_managers(tmp_path, scenario)
 

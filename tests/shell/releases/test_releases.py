@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus import Client, DeployFailed, deploy_stack
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.images import with_image
+from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core.rollout.events import Probe
@@ -271,6 +273,20 @@ def test_newer_release_supersedes_active_one(run: Any) -> None:
             await deploying
         assert await blog.outcomes() == [ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED, ReleaseState.SUCCEEDED]
         assert blog.images() == {"web": "v3"}
+
+    run(test)
+
+
+def test_rollback_to_lost_image_changes_nothing(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ImageCopies, "check_rollback", check := Mock(side_effect=FailedPrecondition("lost")))
+
+    async def test(blog: Blog) -> None:
+        for image in ("v1", "v2"):
+            await blog.deploy(render(web=image), stable_s=0)
+        with pytest.raises(FailedPrecondition, match="lost"):
+            await blog.roll_back()
+        assert check.call_args.args[0].task.container.image == "v1"
+        assert (blog.images(), len(await blog.outcomes())) == ({"web": "v2"}, 2)
 
     run(test)
 

@@ -2,31 +2,40 @@
 
 from __future__ import annotations
 
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.cli.node import leave
+from swarmbus.cli.subcommands.drain_wait import wait_for_image_copies, warn_of_images
 from swarmbus.client.backups import Backups
-from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node, update_node
+from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.images import SINGLE_AFTER_S
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.services import find_service_issues
-from swarmbus.dispatcher.core.sessions import needed_images
-from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.dispatcher.core.sessions import image_copies, needed_images
+from swarmbus.dispatcher.core.sessions.image_copies import RECOVERY_S, REPORTS_DUE_S, ImageCopies
+from swarmbus.dispatcher.shell.agents import AgentStreams
+from swarmbus.dispatcher.shell.control import ControlApi
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
-from swarmbus.kit.messages.control import RemoveNodeRequest, UpdateNodeRequest
+from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest
 from swarmbus.kit.messages.needed_images import ImageReport
+from swarmbus.kit.messages.session import Heartbeat
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.syntax.image_names import get_store_key
+from swarmbus.kit.model.workloads.runtime_images import RUNTIME_NAMESPACE
 from swarmbus.kit.model.workloads.stack_image_store import build_stack_store_spec
 from swarmbus.kit.state.tables import Table, encode_object
 from swarmbus.operations.images.push import build_image_store_spec
+from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.running import run_async
+from tests.support.simulated import simulated_control
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 IMAGE = f"127.0.0.1:4250/shop:1@sha256:{'0' * 64}"
@@ -108,13 +117,11 @@ def test_single_node_or_node_without_report_causes_no_issue(nodes: int, state: s
     assert (swarm.list_fetching(), swarm.describe_issues()) == ([], "")
 
 
-def test_last_holder_is_not_drained_or_removed_without_force() -> None:
+def test_last_holder_is_not_removed_without_force() -> None:
     swarm = Cluster(2)
     swarm.report_copies(n1="held", n2="")
-    node, last = swarm.state.nodes[N1], swarm.copies.describe_last_copies(N1, swarm.now, is_drain=True)
+    node, last = swarm.state.nodes[N1], swarm.copies.describe_last_copies(N1, swarm.now)
     drained = replace(node.spec, availability=Availability.DRAIN)
-    with pytest.raises(FailedPrecondition, match="last copy of the image shop:1"):
-        update_node(swarm.state, UpdateNodeRequest(node_id=N1, version=node.meta.version, spec=drained), None, last)
     with pytest.raises(FailedPrecondition, match="last copy of the image shop:1"):
         drain_and_demote_node(swarm.state, N1, None, last)
     swarm.change_node(N1, spec=drained)
@@ -125,6 +132,138 @@ def test_last_holder_is_not_drained_or_removed_without_force() -> None:
         remove_node(swarm.state, RemoveNodeRequest(node_id=N1), None, swarm.now, last)
     swarm.write(*remove_node(swarm.state, RemoveNodeRequest(node_id=N1, force=True), None, swarm.now, last).ops)
     assert "new tasks can fail; deploy it again" in swarm.describe_issues()
+
+
+def test_image_is_not_last_copy_when_drained_node_has_it() -> None:
+    swarm = Cluster(2)
+    swarm.report_copies(n1="held", n2="held")
+    swarm.change_node(N1, spec=replace(swarm.state.nodes[N1].spec, availability=Availability.DRAIN))
+    for node in swarm.state.nodes:
+        assert swarm.copies.describe_last_copies(node, swarm.now) == swarm.copies.get_copy_state(node, swarm.now) == ""
+
+
+@pytest.mark.parametrize("is_runtime", [True, False])
+def test_runtime_or_rollback_image_does_not_block_removal(is_runtime: bool) -> None:
+    swarm = Cluster(2, IMAGE.replace("shop", f"{RUNTIME_NAMESPACE}/valkey") if is_runtime else IMAGE)
+    if not is_runtime:
+        swarm.set_image("web", "v2")
+    swarm.report_copies(n1="held", n2="")
+    assert swarm.list_fetching() == ["n2"]
+    assert not swarm.copies.describe_last_copies(N1, swarm.now)
+
+
+@pytest.fixture
+def served(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    swarm = Cluster(2)
+    monkeypatch.setattr(simulated_control._Leader, "get_image_copies", lambda _: swarm.copies)
+    swarm.report_copies(n1="held")
+    return swarm
+
+
+def test_drain_waits_for_copy_within_its_timeout(served: Cluster) -> None:
+    async def scenario(loop: VirtualLoop) -> None:
+        served.report_copies(n2="")
+        async with simulated_control.client_of(served) as client:
+            context, node = Mock(client=client, clock=VirtualClock(loop)), served.state.nodes[N1]
+            loop.call_later(20, lambda: served.report_copies(n2="held"))
+            with pytest.raises(DeadlineExceeded, match="n1 was not drained"):
+                await wait_for_image_copies(context, node, timeout_s=1, quiet=True)
+            await wait_for_image_copies(context, node, timeout_s=None, quiet=True)
+            assert not served.list_fetching()
+
+    run_virtual(scenario)
+
+
+@pytest.mark.parametrize(
+    ("reports", "warning"), [({}, "cannot verify"), ({"n2": ""}, "still copying"), ({"n2": "declined"}, "could copy")]
+)
+def test_drain_of_last_holder_is_accepted_with_warning(served: Cluster, reports: dict[str, str], warning: str) -> None:
+    async def scenario(_: VirtualLoop) -> None:
+        served.report_copies(**reports)
+        async with simulated_control.client_of(served) as client:
+            await warn_of_images(context := Mock(client=client), N1)
+            assert warning in context.output.print_warnings.call_args.args[0][0]
+            assert (await client.nodes.set_availability(N1, Availability.DRAIN)).spec.availability is Availability.DRAIN
+
+    run_virtual(scenario)
+
+
+def test_leave_waits_for_copy_and_checks_only_before_drain(served: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = Mock(state=served.state, now=lambda: served.now, readable=AsyncMock())
+    requests.leader.get_image_copies.return_value = served.copies
+    requests.change = AsyncMock(side_effect=lambda _, rule: (ops := rule().ops) and served.write(*ops))
+    reports, seen = iter(("", "held", "")), []
+
+    async def call_leader(_: object, request: DepartRequest) -> object:
+        served.settle()
+        served.report_copies(n2=next(reports))
+        seen.append(served.state.nodes[N1].spec.availability)
+        return await ControlApi(requests, Mock())._handle_node_leave(Mock(caller=Mock(node_id=N1)), request)
+
+    monkeypatch.setattr(leave, "_call_leader", call_leader)
+    run_virtual(lambda _: leave._drain_and_demote(Mock(), Mock()))
+    assert seen == [Availability.ACTIVE, Availability.ACTIVE, Availability.DRAIN]
+
+
+def test_list_is_incomplete_after_restore(served: Cluster) -> None:
+    async def restore(_: VirtualLoop) -> None:
+        former = Node(id=NodeId("former"), description=NodeDescription(hostname="lost"))
+        stored = StoredObject(table=Table.NODE, object=encode_object(former))
+        async with simulated_control.client_of(served) as client:
+            await client.backups.restore([BackupItem(objects=(stored,), total=1, version=1, at=1.0, cluster_id="c")])
+
+    run_virtual(restore)
+    stored_at = served.state.nodes["former"].meta.created_at
+    for leader, now in ((served.copies, served.now), (ImageCopies(served.state, stored_at), stored_at)):
+        first = leader.instruct(N1, ImageReport(), now)
+        later = leader.instruct(N1, ImageReport(list_id=first.list_id), now + RECOVERY_S)
+        assert (first.needed.is_complete, later.needed.is_complete) == (False, True)
+
+
+def test_list_is_incomplete_after_forced_new_cluster() -> None:
+    swarm = Cluster(1)
+    clock, leadership = Mock(wall=lambda: swarm.now), Mock(status=Mock(forced_at=swarm.now - 60))
+    streams = AgentStreams(swarm.state, clock, Mock(), Mock(), Mock(), leadership, Mock(get_node_services=lambda _: ()))
+    reply = run_async(streams.handle_heartbeat(Mock(), Heartbeat(session_id="s", images=ImageReport())))
+    assert not reply.images.needed.is_complete
+
+
+def create_with_versions(swarm: Cluster, count: int) -> None:
+    spec, versions = a_service_spec(replicas=0), " ".join(f"{IMAGE[:-4]}{x + 1:04}" for x in range(count))
+    annotations = replace(spec.annotations, name="old", labels={"swarmbus.versions": versions})
+    swarm.create_service(replace(spec, annotations=annotations))
+
+
+@pytest.mark.parametrize("bytes_max", [1000, needed_images.LIST_BYTES_MAX])
+def test_long_version_label_leaves_list_complete(monkeypatch: pytest.MonkeyPatch, bytes_max: int) -> None:
+    monkeypatch.setattr(needed_images, "LIST_BYTES_MAX", bytes_max)
+    create_with_versions(swarm := Cluster(1), 40)
+    listed = swarm.copies.index.get_list()
+    assert listed.is_complete
+    assert 0 < len(listed.rollback) <= needed_images.VERSIONS_MAX
+
+
+def test_planning_does_not_rank_every_node_for_every_image(monkeypatch: pytest.MonkeyPatch) -> None:
+    create_with_versions(swarm := Cluster(20), 30)
+    swarm.report_copies(**dict.fromkeys(swarm.state.nodes, ""))
+    monkeypatch.setattr(image_copies, "hashlib", counted := Mock(wraps=image_copies.hashlib))
+    held = tuple(map(get_store_key, swarm.copies.index.get_list().rollback))
+    swarm.copies.instruct(N1, ImageReport(held=held), swarm.now)
+    assert len(swarm.list_fetching()) == 1
+    assert counted.sha256.call_count <= 2 * 20 + 30
+
+
+@pytest.mark.parametrize(("state", "after_s"), [("declined", 0), ("", REPORTS_DUE_S)])
+def test_rollback_is_rejected_once_image_is_known_to_be_lost(state: str, after_s: float) -> None:
+    swarm = Cluster(1)
+    old = swarm.service().spec
+    swarm.set_image("web", "v2")
+    for accepted in ("held", ""):
+        swarm.report_copies(n1=accepted)
+        swarm.copies.check_rollback(old, swarm.now)
+    swarm.report_copies(n1=state)
+    with pytest.raises(FailedPrecondition, match="no node stores its image shop:1"):
+        swarm.copies.check_rollback(old, swarm.now + after_s)
 
 
 def test_image_store_is_restored_after_services_that_need_its_images() -> None:

@@ -48,10 +48,7 @@ def with_manager_status(node: Node, raft: RaftStatus | None) -> Node:
     return replace(node, manager_status=status)
 
 
-def update_node(
-    view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | None, last_images: str = ""
-) -> RequestResult:
-    """``last_images`` names the images that no node could serve after this update."""
+def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | None) -> RequestResult:
     node = find_node(view, request.node_id)
     check_version("node", node, request.version)
     reject(validate_node_spec(request.spec))
@@ -68,11 +65,6 @@ def update_node(
     if losses:
         hint = "wait for the other slots to recover, or accept the outage: swarmctl node drain --force"
         raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
-    if last_images:
-        raise FailedPrecondition(
-            f"node {node.name or node.id} has the last copy of the image {last_images}: try again once another node "
-            f"has copied it, or accept that tasks can't download it: swarmctl node drain --force {node.name or node.id}"
-        )
     fresh = replace(node, spec=request.spec, manager_status=None)
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 

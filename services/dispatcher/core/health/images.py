@@ -29,14 +29,14 @@ def find_image_issues(context: IssueContext, service: Service) -> Iterator[Issue
     if found is None or context.now - found.since < (SINGLE_AFTER_S if found.serving else MISSING_AFTER_S):
         return
     # The fake driver accepts any image, so an issue would reveal whether another stack has it.
-    if not found.candidates or service.spec.task.driver == "fake":
+    if found.candidate is None or service.spec.task.driver == "fake":
         return
     about = f"the image {format_image(image)} of service {service.name}"
     if found.serving:
         text = f"only node {format_node_reference(view, min(found.serving))} has {about}"
         remedy = suggest(
             "the cluster keeps trying to copy it: check for disk space with ",
-            swarmctl("node df", format_node_reference(view, min(found.candidates))),
+            swarmctl("node df", format_node_reference(view, found.candidate)),
             ", and for failed downloads with ",
             swarmctl("service logs", found.store),
         )

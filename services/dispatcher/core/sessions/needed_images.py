@@ -22,6 +22,8 @@ NAME_LENGTH_MAX: Final = 512
 """No registry has an image with a longer name."""
 LIST_BYTES_MAX: Final = 3 << 20
 """Keeps the list within one heartbeat reply."""
+VERSIONS_MAX: Final = 32
+"""Limits the entries from a service's label, which any operator can fill."""
 
 
 class _ServiceImages(NamedTuple):
@@ -89,19 +91,21 @@ class NeededImageIndex:
         current.update(image for each in records if each.is_active for _, image in each.images)
         previous = {image for each in services for image in each.previous}
         previous.update(self._find_previous_versions(records))
-        older = sorted(image for each in services for image in each.older)
-        older += (image for each in records for _, image in each.images)
+        older = [image for each in records for _, image in each.images]
+        older += sorted(image for each in services for image in each.older)
         ordered = dict.fromkeys((*sorted(current), *sorted(previous), *older))
-        size, listed = 0, []
+        size, listed, is_complete = 0, [], True
         for image in (each for each in ordered if 0 < len(each) <= NAME_LENGTH_MAX and each.isascii()):
             size += len(image) + 3
             if size <= LIST_BYTES_MAX:
                 listed.append(image)
+            elif image in current or image in previous:
+                is_complete = False
         rollback = tuple(each for each in listed if each not in current)
         return NeededImageList(
             current=tuple(each for each in listed if each in current),
             rollback=rollback,
-            is_complete=size <= LIST_BYTES_MAX,
+            is_complete=is_complete,
             optional_count=sum(each not in previous for each in rollback),
             has_cluster_store=False in self.stores.values(),
             has_stack_store=True in self.stores.values(),
@@ -119,7 +123,7 @@ class NeededImageIndex:
 
 def _find_service_images(view: StoreView, service: Service) -> _ServiceImages:
     image = service.spec.task.container.image
-    versions = [each for each in list_service_images(service.spec) if each != image]
+    versions = [each for each in list_service_images(service.spec) if each != image][:VERSIONS_MAX]
     current, previous = {image}, set(versions[:1])
     if service.previous_spec is not None:
         (previous if get_canary_status(service) is None else current).add(service.previous_spec.task.container.image)
