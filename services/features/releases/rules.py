@@ -34,8 +34,8 @@ def _list_recorded_images(resource: Resource) -> Iterator[RecordedImages]:
                 plan = record.unpack_plan()
                 old = (*((step.name, step.old) for step in plan.all_steps), *plan.rollback_targets.items())
                 images += ((name, spec.task.container.image) for name, spec in old if spec is not None)
-        has_worked = release.state is ReleaseState.SUCCEEDED
-        yield RecordedImages(release.state.is_active, has_worked, release.started_at, tuple(images))
+        has_worked, is_rolled_back = release.state is ReleaseState.SUCCEEDED, release.state is ReleaseState.ROLLED_BACK
+        yield RecordedImages(release.state.is_active, has_worked, release.started_at, tuple(images), is_rolled_back)
 
 
 def _is_version_retained(view: StoreView, version: Secret | Config) -> bool:

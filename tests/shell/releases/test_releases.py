@@ -306,6 +306,20 @@ def test_history_is_bounded_and_retains_its_images(run: Any) -> None:
     run(test)
 
 
+def test_image_of_rolled_back_release_makes_way_first(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        for image in ("v1", "v2", "v3"):
+            await blog.deploy(render(web=image), stable_s=0)
+        deploying = await blog.start_watched_release(render(web="broken"), failure_action="rollback")
+        await blog.crash("web")
+        with pytest.raises(DeployFailed):
+            await deploying
+        listed = NeededImageIndex(blog.state).get_list()
+        assert (listed.current, listed.rollback, listed.optional_count) == (("v3",), ("v2", "v1", "broken"), 2)
+
+    run(test)
+
+
 def test_only_users_who_may_deploy_file_can_read_it(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render(web="v1"))

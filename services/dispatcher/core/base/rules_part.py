@@ -28,6 +28,7 @@ class RecordedImages(NamedTuple):
     started_at: float
     images: tuple[tuple[str, str], ...]
     """Pairs of a service's name and an image."""
+    is_rolled_back: bool
 
 
 class SystemTaskRules:

@@ -89,7 +89,10 @@ class NeededImageIndex:
         records = sorted((each for found in self._records.values() for each in found), reverse=True)
         current = {image for each in services for image in each.current}
         current.update(image for each in records if each.is_active for _, image in each.images)
-        previous = {image for each in services for image in each.previous}
+        # A rollback turns the failed version into the previous spec. It must not take the space that its fix needs.
+        failed = {image for each in records if each.is_rolled_back for _, image in each.images}
+        failed -= {image for each in records if not each.is_rolled_back for _, image in each.images}
+        previous = {image for each in services for image in each.previous} - failed
         previous.update(self._find_previous_versions(records))
         older = [image for each in records for _, image in each.images]
         older += sorted(image for each in services for image in each.older)
