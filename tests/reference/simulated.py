@@ -19,7 +19,6 @@ from typing import Any, ClassVar
 from unittest.mock import patch
 
 from swarmbus.addons.images.space_requests import AgentSocket
-
 from swarmbus.agent.drivers import api
 from swarmbus.agent.drivers.api import TaskBundle
 from swarmbus.cli import swarmctl

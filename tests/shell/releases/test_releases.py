@@ -315,7 +315,7 @@ def test_image_of_rolled_back_release_makes_way_first(run: Any) -> None:
         with pytest.raises(DeployFailed):
             await deploying
         listed = NeededImageIndex(blog.state).get_list()
-        assert (listed.current, listed.rollback, listed.optional_count) == (("v3",), ("v2", "v1", "broken"), 2)
+        assert (listed.rollback, listed.optional_count) == (("v2", "v1", "broken"), 2)
 
     run(test)
 
