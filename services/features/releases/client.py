@@ -11,16 +11,10 @@ from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.errors import InvalidArgument
 
-_OPTIONAL_FIELDS: Final = (
-    "is_path_chosen",
-    "is_detached",
-    "backups",
-    "pruned",
-    "public_hosts",
-    "hint_scope",
-    "follows",
-)
-"""The fields of a plan that a 0.3.0 leader rejects as unknown. The release works without them, as it did then."""
+_UNKNOWN_TO_0_4: Final = ("runtimes",)
+_NEW_IN_0_4: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope", "follows")
+_UNKNOWN_TO_0_3: Final = (*_UNKNOWN_TO_0_4, *_NEW_IN_0_4)
+"""The fields of a plan that a leader of that version rejects. The release works without them, as it did then."""
 
 
 class Releases:
@@ -43,13 +37,14 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
-        try:
-            return await self._start(plan)
-        except InvalidArgument as error:
-            if not error.has_unknown_field(*(f"StartReleaseRequest.plan.{name}" for name in _OPTIONAL_FIELDS)):
-                raise
-        known = {name: value for name, value in asdict(plan).items() if name not in _OPTIONAL_FIELDS}
-        return await self._start(ReleasePlan(**known))
+        for unknown in (_UNKNOWN_TO_0_4, _UNKNOWN_TO_0_3):
+            try:
+                return await self._start(plan)
+            except InvalidArgument as error:
+                if not error.has_unknown_field(*(f"StartReleaseRequest.plan.{name}" for name in _UNKNOWN_TO_0_3)):
+                    raise
+            plan = ReleasePlan(**{name: value for name, value in asdict(plan).items() if name not in unknown})
+        return await self._start(plan)
 
     async def _start(self, plan: ReleasePlan) -> Release:
         return (await self._connection.create(releases.START_RELEASE, releases.StartReleaseRequest(plan=plan))).release

@@ -1,4 +1,4 @@
-"""Starts releases on a leader that knows only the plan fields of version 0.3.0."""
+"""Starts releases on a leader that knows only the plan fields of an earlier version."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ OlderPlan = msgspec.defstruct("OlderPlan", [(name, object, None) for name in FIE
 OlderRequest = msgspec.defstruct("StartReleaseRequest", [("plan", OlderPlan)])
 NEWER_VALUES = {
     "follows": 3,
+    "runtimes": {"shop_web": "Python 3.12.4"},
     "is_path_chosen": True,
     "is_detached": True,
     "backups": b"settings",
@@ -39,6 +40,19 @@ def test_release_starts_on_older_leader_when_plan_has_newer_field(field: str) ->
     plan = ReleasePlan(stack="shop", check_path="/health", **{field: NEWER_VALUES[field]})
     started = run_async(Releases(SimpleNamespace(create=create_on_older_leader)).start(plan))
     assert (started.stack, started.check_path) == ("shop", "/health")
+
+
+def test_leader_of_0_4_0_gets_every_field_that_it_knows() -> None:
+    known = [(name, object, None) for name in (*FIELDS_OF_0_3_0, *NEWER_VALUES) if name != "runtimes"]
+    request_type = msgspec.defstruct("StartReleaseRequest", [("plan", msgspec.defstruct("Plan", known))])
+
+    async def create(_, request):
+        return SimpleNamespace(release=decode_strict(request_type, encode(request)).plan)
+
+    plan = ReleasePlan(stack="shop", **NEWER_VALUES)
+    started = run_async(Releases(SimpleNamespace(create=create)).start(plan))
+    assert (started.backups, started.follows) == (b"settings", 3)
+    assert run_async(Releases(SimpleNamespace(create=create_on_older_leader)).start(plan)).stack == "shop"
 
 
 def test_invalid_plan_is_not_sent_again() -> None:
