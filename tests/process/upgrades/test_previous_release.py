@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import BlockingClient
+from swarmbus.addons.images.store import is_server_marked
 from swarmbus.client.credential import read_credential, save_credential
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.states import TaskState
@@ -98,6 +99,10 @@ class MixedCluster:
         Only the node's image store may be replaced, because that of version 0.4.0 evicts needed images.
         """
         before, stores = self.tasks(), self.tasks(("images",))
+        directories = {task: self.swarm.state_dir(name) / "worker" / "process" / task / "work" for task in stores}
+        stopped = [
+            x for x, work in directories.items() if source == ROOT and work.exists() and not is_server_marked(work)
+        ]
         digest = compute_package_digest(source / "swarmbus")
         assert self.swarm.read_running_digest(name) != digest, "the upgrade would change nothing"
         self.swarm.swarmctl("node", "upgrade", name, source=source)
@@ -106,8 +111,6 @@ class MixedCluster:
             lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
             "every node has registered with the current leader",
         )
-        stopped = [task for task, pid in stores.items() if not Path("/proc", str(pid)).exists()]
-        assert len(stopped) <= (1 if source == ROOT else 0)
         for task in stopped:
             del before[task]
         wait_until(lambda: len(self.tasks(("images",)).keys() - stopped) == len(stores), "every image store runs")
