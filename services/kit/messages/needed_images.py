@@ -34,6 +34,8 @@ class ImageReport(Value, frozen=True, kw_only=True):
 
 
 class ImageInstructions(Value, frozen=True, kw_only=True):
+    """The images that a node must retain, and those that it should copy."""
+
     list_id: str
     """Changes whenever the list does."""
     needed: NeededImageList | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -142,6 +143,13 @@ def test_image_is_not_last_copy_when_drained_node_has_it() -> None:
         assert swarm.copies.describe_last_copies(node, swarm.now) == swarm.copies.get_copy_state(node, swarm.now) == ""
 
 
+def test_copy_on_down_node_does_not_let_live_holder_leave() -> None:
+    swarm = Cluster(2)
+    swarm.report_copies(n1="held", n2="held")
+    swarm.lose_node("n2")
+    assert [swarm.copies.describe_last_copies(node, swarm.now) for node in ("n1", "n2")] == ["shop:1", ""]
+
+
 @pytest.mark.parametrize("is_runtime", [True, False])
 def test_runtime_or_rollback_image_does_not_block_removal(is_runtime: bool) -> None:
     swarm = Cluster(2, IMAGE.replace("shop", f"{RUNTIME_NAMESPACE}/valkey") if is_runtime else IMAGE)
@@ -170,6 +178,16 @@ def test_drain_waits_for_copy_within_its_timeout(served: Cluster) -> None:
                 await wait_for_image_copies(context, node, timeout_s=1, quiet=True)
             await wait_for_image_copies(context, node, timeout_s=None, quiet=True)
             assert not served.list_fetching()
+
+    run_virtual(scenario)
+
+
+def test_drain_without_timeout_stops_waiting_for_stalled_copy() -> None:
+    async def scenario(loop: VirtualLoop) -> None:
+        context = Mock(clock=VirtualClock(loop))
+        context.client.nodes.get_image_copy_state = AsyncMock(return_value="copying")
+        with pytest.raises(DeadlineExceeded, match="try again, or use --force"):
+            await asyncio.wait_for(wait_for_image_copies(context, Mock(), timeout_s=None, quiet=True), 1000)
 
     run_virtual(scenario)
 

@@ -127,7 +127,9 @@ class ImageCopies:
 
     def describe_last_copies(self, node: NodeId, now: float) -> str:
         """Name the services' images that no other node has, except for runtimes, which any client can upload again."""
-        found = (each for each in self._list_service_shortages(now) if each.serving | each.unavailable == {node})
+        down = {each.id for each in self._view.nodes.values() if each.status.state not in _LIVE}
+        ignored = set() if node in down else down  # A node that may never return can't replace a working copy.
+        found = (x for x in self._list_service_shortages(now) if (x.serving | x.unavailable) - ignored == {node})
         names = {format_image(each.image) for each in found if not is_runtime_image(each.image)}
         return format_name_list(names) if names and self._has_all_reports() else ""
 
