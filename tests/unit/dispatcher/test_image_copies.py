@@ -38,6 +38,7 @@ from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.running import run_async
 from tests.support.simulated import simulated_control
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
+from tests.support.waiting import scaled
 
 IMAGE = f"127.0.0.1:4250/shop:1@sha256:{'0' * 64}"
 N1 = NodeId("n1")
@@ -187,7 +188,7 @@ def test_drain_without_timeout_stops_waiting_for_stalled_copy() -> None:
         context = Mock(clock=VirtualClock(loop))
         context.client.nodes.get_image_copy_state = AsyncMock(return_value="copying")
         with pytest.raises(DeadlineExceeded, match="try again, or use --force"):
-            await asyncio.wait_for(wait_for_image_copies(context, Mock(), timeout_s=None, quiet=True), 1000)
+            await asyncio.wait_for(wait_for_image_copies(context, Mock(), timeout_s=None, quiet=True), scaled(1000))
 
     run_virtual(scenario)
 
