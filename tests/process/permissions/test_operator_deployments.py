@@ -145,8 +145,13 @@ def test_operator_deploys_directory_as_confined_process(cluster: Cluster) -> Non
     assert (logs.stdout + logs.stderr).count("absent.so") <= len(
         cluster.swarmctl("site", "service", "ps", "-q", "site_web").stdout.split()
     )
+    with cluster.manager.client() as admin:
+        digest = admin.services.get("site_web").spec.task.container.image.partition("@")[2]
     for node in (cluster.manager, cluster.worker):
-        assert (node.state_dir / "worker/stack-images/site/.uploaded").exists(), "two nodes must have the upload"
+        store = node.state_dir / "worker/stack-images/site"
+        manifest = json.loads((store / digest).read_bytes())
+        parts = (manifest["config"], *manifest["layers"])
+        assert all((store / each["digest"]).exists() for each in parts), "two nodes must have the upload"
 
 
 def test_operator_cannot_run_application_of_another_stack(cluster: Cluster) -> None:
