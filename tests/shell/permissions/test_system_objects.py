@@ -318,7 +318,7 @@ def _is_module(name: str) -> bool:
 def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
     not_labels = {
         "swarmbus.drivers", "swarmbus.service", "swarmbus.stand-ins", "swarmbus.deb", "swarmbus.caller",
-        *("swarmbus.log"),
+        "swarmbus.build",  # a label of Docker images
         "swarmbus.migration",  # a label of services in Docker Swarm
         "swarmbus.former_generation",  # a setting of PostgreSQL
         "swarmbus.migrated.",  # a label of nodes, which only admins can change
