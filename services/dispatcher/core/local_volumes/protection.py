@@ -65,7 +65,7 @@ class VolumeProtectionPart(FeaturePart, frozen=True, kw_only=True):
 
     volume_protection: VolumeProtection | None = None
     find_volume_owner: Callable[[StoreView, VolumeKey], VolumeOwner | None] = lambda view, key: None
-    """Returns how a local volume is recovered, if it belongs to one of the feature's objects."""
+    """Returns a local volume's owner and its recovery steps, if the volume belongs to one of the feature's objects."""
 
 
 def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:

@@ -100,7 +100,7 @@ async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
 
 
 async def _send_first_heartbeat(context: Context, alert: Alert) -> None:
-    """Test the alert, because a monitor may report no silence until it has received a request."""
+    """Test the alert, because a monitor may report no missed heartbeat until it has received a request."""
     try:
         await context.client.alerts.test(alert.name)
     except SwarmError as error:
