@@ -36,13 +36,17 @@ def test_full_agent_disk_delays_task_status_reports_but_loses_none(disk: SmallDi
 
     async def scenario() -> None:
         spec = make_spec("process", container=ContainerSpec(command=("/bin/sh", "-c", "sleep 1000000")))
-        async with one_world(directory) as world, world.agent(drivers=("process",)):
+        async with one_world(directory) as world, world.agent(drivers=("process",)) as app:
             dispatcher = world.dispatcher
             dispatcher.assign(make_task(1), make_task(2), specs=(spec,))
             for number in (1, 2):
                 await dispatcher.saw(task_id(number), TaskState.RUNNING)
             disk.fill()
-            dispatcher.assign(make_task(1, desired=TaskState.SHUTDOWN), make_task(3))
+            dispatcher.assign(make_task(3))
+            # Stopping a task frees a few blocks, so the new task must meet the full disk before that.
+            await eventually(lambda: any(each["error"] for each in describe_tasks(app)))
+            assert describe_tasks(app)[2]["state"] == "PREPARING"
+            dispatcher.assign(make_task(1, desired=TaskState.SHUTDOWN))
             dispatcher.assign(removed=(task_id(2),))
             reports = len(dispatcher.batches)
             beats = dispatcher.beats

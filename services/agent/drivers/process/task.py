@@ -162,9 +162,10 @@ class ProcessController:
         except BaseException as error:
             if read_prepared_record(self._directory) is None:
                 self._ports.release(ports)
-                if isinstance(error, OSError) and error.errno in FULL:
-                    if program.app:  # A partial copy would leave the disk full.
-                        await asyncio.to_thread(remove_tree, str(self._directory / "work"))
+                # Without an application to copy, the files need only a few blocks, so the agent waits for those.
+                if program.app and isinstance(error, OSError) and error.errno in FULL:
+                    # A partial copy would leave the disk full.
+                    await asyncio.to_thread(remove_tree, str(self._directory / "work"))
                     raise api.NoSpace(f"cannot create the task's files: {error.strerror}") from error
             raise
 
