@@ -13,6 +13,7 @@ from typing import Final
 from swarmbus.kit.messages.logs import RemovedLogSearch
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task
+from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.value import Value
 
@@ -33,6 +34,8 @@ class LogSource(Value, frozen=True, kw_only=True):
     slot: int = 0
     stack: str = ""
     """The stack whose users may read the log after the service is removed. If empty, no stack-scoped user may."""
+    is_private: bool = False
+    """Whether only admins may read the log after the service is removed."""
 
 
 class LogSegment(Value, frozen=True, kw_only=True):
@@ -55,6 +58,7 @@ def describe_log_source(task: Task, spec: SpecVersion, *, has_changed_stack: boo
         service_name=spec.annotations.name,
         slot=task.slot,
         stack="" if has_changed_stack else spec.annotations.labels.get(STACK_LABEL, ""),
+        is_private=bool(get_data_store_name(spec.annotations)),
     )
 
 
@@ -62,6 +66,8 @@ def find_matching_refs(search: RemovedLogSearch, source: LogSource) -> tuple[str
     """Return the search's references that name a task or its service, or None if the search doesn't select the task."""
     is_selected_service = source.service_id in search.service_ids
     if search.stacks and not is_selected_service and not matches_any_stack(source.stack, search.stacks):
+        return None
+    if search.omits_private and source.is_private and not is_selected_service:
         return None
     names = (source.service_name.lower(), source.service_id, source.task_id)
     refs = tuple(ref for ref in search.refs if ref.lower() in names)

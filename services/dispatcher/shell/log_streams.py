@@ -8,11 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import cache
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.brokers.logs import LogBroker, NodeLogRequest, get_user_subscription_id
 from swarmbus.dispatcher.core.brokers.removed_logs import list_nodes_to_search
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Context
@@ -20,8 +23,7 @@ from swarmbus.kit.messages.logs import LogBatch, LogLine, LogRequest, PublishLog
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId, SubscriptionId
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 
 LINES_MAX = 4096
 """The number of lines buffered per user. A node that sends more is blocked until the user reads some."""
@@ -52,7 +54,7 @@ class _LogLineBuffer:
 class LogStreams:
     """All log subscriptions of one leadership term."""
 
-    def __init__(self, state: StoreView, ids: IdSource, agents: AgentStreams) -> None:
+    def __init__(self, state: StoreState, ids: IdSource, agents: AgentStreams) -> None:
         self._state = state
         self._ids = ids
         self._agents = agents
@@ -62,13 +64,15 @@ class LogStreams:
 
     async def subscribe(self, context: Context, request: SubscribeLogs) -> AsyncIterator[LogBatch]:
         """Yield log lines to a user until the subscription finishes."""
-        broker = self._broker
+        broker, user = self._broker, find_user(self._state, context.caller.addr)
+        # Each service gets a new check, because a check remembers which services were protected when it was made.
+        can_read = None if user is None else cache(lambda each: PermissionCheck(user, self._state).can_read_log(each))
         absent = set(list_nodes_to_search(self._state, request.selector)) - self._agents.get_connected_nodes()
         await asyncio.gather(*map(self._agents.wait_for_session, sorted(absent)))
         subscription = SubscriptionId(self._ids.new("subscription"))
         outbox = _LogLineBuffer(self.wake_ups.add())
         try:
-            requests = broker.subscribe(self._state, subscription, request)
+            requests = broker.subscribe(self._state, subscription, request, can_read)
             requests += broker.search_removed_tasks(self._state, subscription, self._agents.get_connected_nodes())
             self._outboxes[subscription] = outbox
             self._send_requests(requests)

@@ -92,6 +92,8 @@ class RemovedLogSearch(Value, frozen=True, kw_only=True):
     """If not empty, ``refs`` and ``everything`` select only tasks of the stacks that match these patterns."""
     except_tasks: tuple[TaskId, ...] = ()
     """Tasks whose logs are requested separately."""
+    omits_private: bool = False
+    """Whether ``refs`` and ``everything`` omit the tasks of data stores, whose logs can quote data."""
 
 
 class LogRequest(Value, frozen=True, kw_only=True):

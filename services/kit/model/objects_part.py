@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND, SIGN_INS_KIND
-from swarmbus.kit.model.specs import TaskSpec
+from swarmbus.kit.model.specs import Annotations, TaskSpec
 from swarmbus.kit.model.task_declarations import SystemTask
 
 
@@ -24,6 +24,15 @@ class SystemSecretType(Struct, frozen=True, kw_only=True):
     matches_name: Callable[[str], bool] = lambda name: False
     label: str = ""
     """A label that only admins can set. The dashboard doesn't list the secrets that have it."""
+
+
+class DataStoreType(Struct, frozen=True, kw_only=True):
+    """Services that keep users' data, whose parts need the same permission as a command in their tasks."""
+
+    label: str
+    """The label of every part. Its value is the name of the main service."""
+    internal_secret_suffixes: tuple[str, ...] = ()
+    """The name endings of the secrets that only the parts use, and no client."""
 
 
 class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
@@ -40,6 +49,7 @@ class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
     sensitive_labels: tuple[str, ...] = ()
     """Labels whose values are hidden from viewers."""
     system_secrets: tuple[SystemSecretType, ...] = ()
+    data_stores: tuple[DataStoreType, ...] = ()
     reserved_secret_prefixes: Mapping[str, str] = {}
     """The lowercase name prefixes that an operator can't give a new secret, each with its reserved use."""
     private_resource_kinds: tuple[str, ...] = ()
@@ -58,6 +68,21 @@ def list_task_commands() -> tuple[tuple[str, ...], ...]:
 @cache
 def list_system_secret_types() -> tuple[SystemSecretType, ...]:
     return tuple(each for part in load_parts(ObjectsPart) for each in part.system_secrets)
+
+
+@cache
+def _list_data_store_types() -> tuple[DataStoreType, ...]:
+    return tuple(each for part in load_parts(ObjectsPart) for each in part.data_stores)
+
+
+def get_data_store_name(annotations: Annotations) -> str:
+    """Return the main service of the data store that an object is part of, or an empty string."""
+    return next(filter(None, (annotations.labels.get(each.label) for each in _list_data_store_types())), "")
+
+
+def is_internal_secret(annotations: Annotations) -> bool:
+    kinds = (each for each in _list_data_store_types() if each.label in annotations.labels)
+    return any(annotations.name.endswith(each.internal_secret_suffixes) for each in kinds)
 
 
 @cache

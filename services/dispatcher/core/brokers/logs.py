@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.brokers.removed_logs import SEARCH_SUFFIX, RemovedTaskSearch
+from swarmbus.dispatcher.core.brokers.removed_logs import SEARCH_SUFFIX, LogPermission, RemovedTaskSearch
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.log_cursor import LogCursor
 from swarmbus.kit.messages.logs import (
@@ -39,6 +39,7 @@ _UNAVAILABLE_STATES = frozenset({NodeState.DOWN, NodeState.DISCONNECTED})
 
 class _Subscription(Struct):
     request: SubscribeLogs
+    can_read: LogPermission | None
     requested: dict[NodeId, dict[TaskId, None]] = field(default_factory=dict)
     waiting: dict[NodeId, None] = field(default_factory=dict)
     """The queried nodes that haven't finished sending their logs."""
@@ -64,11 +65,25 @@ class LogBroker:
         self._subscriptions: dict[SubscriptionId, _Subscription] = {}
 
     def subscribe(
-        self, view: StoreView, subscription_id: SubscriptionId, request: SubscribeLogs
+        self,
+        view: StoreView,
+        subscription_id: SubscriptionId,
+        request: SubscribeLogs,
+        can_read: LogPermission | None = None,
     ) -> list[NodeLogRequest]:
-        """Start a subscription and return the requests to send. Raises NotFound if a selected object doesn't exist."""
+        """Start a subscription and return the requests to send. Raises NotFound if a selected object doesn't exist.
+
+        The logs that the user can't read are omitted. Raises PermissionDenied if the request selects only those.
+        """
         _validate_log_selector(view, request)
-        subscription = _Subscription(request=request)
+        selector = request.selector
+        named = {*selector.service_ids, *(view.tasks[each].service_id for each in selector.task_ids)}
+        if can_read and named and not (selector.node_ids or selector.removed_refs or any(map(can_read, named))):
+            raise PermissionDenied(
+                "this log can contain stored data, so only users who can run commands in its tasks can read it: "
+                "ask an admin"
+            )
+        subscription = _Subscription(request=request, can_read=can_read)
         self._subscriptions[subscription_id] = subscription
         for task in _selected_tasks(view, request):
             self._add_task(subscription, task)
@@ -88,7 +103,7 @@ class LogBroker:
         if not subscription.request.selector.include_removed:
             return []
         search = subscription.search = RemovedTaskSearch(
-            view, subscription_id, subscription.request, subscription.requested
+            view, subscription_id, subscription.request, subscription.requested, subscription.can_read
         )
         for node in tuple(search.waiting):
             if node not in connected and node not in subscription.waiting:
@@ -212,6 +227,8 @@ class LogBroker:
         return not (subscription.request.options.follow or subscription.waiting or is_searching)
 
     def _add_task(self, subscription: _Subscription, task: Task) -> None:
+        if subscription.can_read and not subscription.can_read(task.service_id):
+            return
         if task.node_id is not None and task.status.state >= TaskState.ASSIGNED:
             subscription.requested.setdefault(task.node_id, {})[task.id] = None
             subscription.waiting[task.node_id] = None

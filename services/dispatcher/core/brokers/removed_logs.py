@@ -7,19 +7,22 @@ version has no such logs, ignores the search, and responds that it is done.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.log_cursor import LogCursor
 from swarmbus.kit.messages.logs import LogLine, LogRequest, LogSelector, PublishLogs, RemovedLogSearch, SubscribeLogs
-from swarmbus.kit.model.ids import NodeId, SubscriptionId, TaskId
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
+from swarmbus.kit.model.objects import get_stack_name
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.state.view import StoreView
 
 SEARCH_SUFFIX = "-removed"
 """Appended to a subscription's ID in the requests of its search."""
+LogPermission = Callable[[ServiceId], bool]
+"""Returns whether a viewer or an operator may read a service's log."""
 
 
 def list_nodes_to_search(view: StoreView, selector: LogSelector) -> list[NodeId]:
@@ -39,12 +42,14 @@ class RemovedTaskSearch:
         subscription_id: SubscriptionId,
         request: SubscribeLogs,
         requested: Mapping[NodeId, Collection[TaskId]],
+        can_read: LogPermission | None = None,
     ) -> None:
         """``requested`` has the tasks whose logs the subscription requests directly."""
         selector = request.selector
         self.id = SubscriptionId(subscription_id + SEARCH_SUFFIX)
         search = RemovedLogSearch(
-            service_ids=selector.service_ids,
+            service_ids=tuple(filter(can_read, selector.service_ids)),
+            omits_private=can_read is not None,
             refs=(*selector.removed_refs, *(view.services[each].name for each in selector.service_ids)),
             stacks=selector.stacks,
         )
@@ -64,8 +69,9 @@ class RemovedTaskSearch:
         self._found_refs: set[str] = set()
         self._hidden_services = frozenset(
             service.id
-            for service in (view.services.values() if selector.stacks else ())
-            if not matches_any_stack(service.spec.annotations.labels.get(STACK_LABEL, ""), selector.stacks)
+            for service in (view.services.values() if selector.stacks or can_read else ())
+            if (selector.stacks and not matches_any_stack(get_stack_name(service), selector.stacks))
+            or (can_read and not can_read(service.id))
         )
         """While a service exists, its current stack determines who can read its logs, including the retained ones."""
 

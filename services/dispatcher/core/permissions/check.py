@@ -7,6 +7,7 @@ Invariants:
 - A write to an object type that has no rule here is denied.
 - An operator can't give a service host access, a system secret, or a claim of a protected service (``protection.py``).
 - An operator can scale and restart a protected service, and control its update, but can't change a protected object.
+  That exception doesn't apply to the parts of a data store, whose logs are protected too.
 - An operator's change to a service records its volumes, which nodes then check too (``operator_volumes.py``).
 - An operator can restore a setting that they could have kept (``dropped_grants.py``).
 - Limiting a user to stacks only adds denials (``stack_isolation.py``).
@@ -50,7 +51,7 @@ from swarmbus.kit.model.objects import (
     Task,
     get_stack_name,
 )
-from swarmbus.kit.model.objects_part import ObjectsPart
+from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.security.host_volumes import reports_host_volumes
@@ -226,6 +227,16 @@ class PermissionCheck:
             _deny_first(user, self._judge_task_access(version))
         return request
 
+    def can_read_log(self, service_id: ServiceId) -> bool:
+        """Return False for a data store in whose tasks the user can't run commands, because its log quotes its data."""
+        service = self._state.services.get(service_id)
+        specs = self._state.get_spec_versions(service_id).values() if service is None else (service.spec,)
+        if self._user is None or not any(get_data_store_name(each.annotations) for each in specs):
+            return True
+        if service is None or self._user.role is UserRole.VIEWER:
+            return False
+        return not self._protection.get_reason("service", service.name)
+
     @cached_property
     def _protection(self) -> Protection:
         return Protection(self._state, self._demoted)
@@ -284,6 +295,8 @@ class PermissionCheck:
         reason = protection.get_reason("service", name)
         if reason and self._scope is not None and ("service", name.lower()) in self._scope.trusted_by_others:
             yield f"service {name} {reason}"  # Even scaling it could take another stack's site down.
+        if reason and old is not None and (store := get_data_store_name(old.spec.annotations)):
+            yield f"service {name} keeps the data of {store}, and {reason}"
         if old is not None and new is not None and _is_scaled_or_restarted(old.spec, new.spec):
             return
         if reason:
@@ -321,7 +334,7 @@ class PermissionCheck:
         protection = self._protection
         for reference in sorted(claims.references):
             name = reference.name
-            if reference.kind == "secret" and (purpose := protection.system_secrets.get(name.lower())):
+            if reference.kind == "secret" and (purpose := protection.get_secret_purpose(name)):
                 yield f"secret {name} {purpose}"
             elif reference in granted.references:
                 continue

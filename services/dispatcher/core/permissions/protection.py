@@ -19,6 +19,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap, find_named_overlap
 from swarmbus.kit.model.networking.port_sharing import is_port_shareable
 from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects_part import get_data_store_name, is_internal_secret
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
@@ -110,8 +111,21 @@ class Protection:
 
     def get_reason(self, kind: str, name: str) -> str:
         """Return the reason that an object is protected, worded to follow its name, or an empty string."""
-        purpose = self.system_secrets.get(name.lower()) if kind == "secret" else None
-        return purpose or self._reasons.get((kind, name.lower()), "")
+        return (kind == "secret" and self.get_secret_purpose(name)) or self._reasons.get((kind, name.lower()), "")
+
+    def get_secret_purpose(self, name: str) -> str:
+        """Return the reason that no operator's service may use a secret, worded to follow its name."""
+        return self.system_secrets.get(name.lower()) or self._internal_secrets.get(name.lower(), "")
+
+    @cached_property
+    def _internal_secrets(self) -> dict[str, str]:
+        """The internal secrets of protected data stores, including those that no service reads at the moment."""
+        secrets = filter(is_internal_secret, (each.spec.annotations for each in self._view.secrets.values()))
+        return {
+            each.name.lower(): f"is internal to {describe_protected_service(owner)}"
+            for each in secrets
+            if ("service", (owner := get_data_store_name(each)).lower()) in self._reasons
+        }
 
     @cached_property
     def access_secrets(self) -> set[str]:
