@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from swarmbus.client.issues import Issues
     from swarmbus.client.networks import Networks
     from swarmbus.client.nodes import Nodes
+    from swarmbus.client.operations import Operations
     from swarmbus.client.quotas import Quotas
     from swarmbus.client.registries import Registries
     from swarmbus.client.remote_api import RemoteApi
@@ -111,6 +112,7 @@ class Client:
     sessions: Sessions
     quotas: Quotas
     releases: Releases
+    operations: Operations
 
     def __init__(
         self,

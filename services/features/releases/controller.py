@@ -32,13 +32,13 @@ from swarmbus.features.releases.records import (
     is_active_release,
 )
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import Internal, PermissionDenied, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner

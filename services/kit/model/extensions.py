@@ -14,6 +14,7 @@ STARTED_VERSIONS_KIND: Final = "swarmbus-started-versions"
 LEASES_KIND: Final = "swarmbus-leases"
 SIGN_INS_KIND: Final = "swarmbus-sign-ins"
 HOSTNAMES_KIND: Final = "swarmbus-reserved-hostnames"
+OPERATIONS_KIND: Final = "swarmbus-operations"
 LEADER_KINDS: Final = frozenset(
     {
         DIRECTORIES_KIND,
@@ -23,6 +24,7 @@ LEADER_KINDS: Final = frozenset(
         LEASES_KIND,
         SIGN_INS_KIND,
         HOSTNAMES_KIND,
+        OPERATIONS_KIND,
     }
 )
 """The kinds of the resources that the leader writes automatically, and that can outlast what a user created."""

@@ -9,7 +9,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND, SIGN_INS_KIND
+from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND
 from swarmbus.kit.model.specs import Annotations, TaskSpec
 from swarmbus.kit.model.task_declarations import SystemTask
 
@@ -112,7 +112,7 @@ def _list_temporary_labels() -> frozenset[str]:
 @cache
 def list_private_resource_kinds() -> frozenset[str]:
     of_features = (kind for part in load_parts(ObjectsPart) for kind in part.private_resource_kinds)
-    return frozenset((LEASES_KIND, SIGN_INS_KIND, *of_features))
+    return frozenset((LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, *of_features))
 
 
 @cache

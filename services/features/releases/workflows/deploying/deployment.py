@@ -55,7 +55,6 @@ from swarmbus.features.releases.workflows.rollout.backup_steps import apply_back
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
@@ -64,6 +63,7 @@ from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion

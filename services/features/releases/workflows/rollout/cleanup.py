@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.kit.errors import NotFound, SwarmError
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.operations.context import Context
 
 

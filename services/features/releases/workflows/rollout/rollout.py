@@ -21,10 +21,10 @@ from swarmbus.features.releases.workflows.rollout.failure_reports import describ
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.rollout.steps import apply_service_step, skip_canary
-from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.features.releases.workflows.rollout.undo import undo_steps
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data

@@ -11,13 +11,13 @@ from typing import Final
 
 from swarmbus.features.releases.core.rollout.events import Observe, Probe, Snapshot
 from swarmbus.features.releases.workflows.rollout import http_check
-from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stacks import list_stack_services

@@ -21,7 +21,6 @@ from swarmbus.features.releases.records import (
     is_same_deployment,
 )
 from swarmbus.features.releases.workflows.rollout.steps import replace_spec, skip_canary
-from swarmbus.features.releases.workflows.rollout.transient import is_transient
 from swarmbus.kit.errors import Conflict, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.rollback_data import (
@@ -30,6 +29,7 @@ from swarmbus.kit.model.rollback_data import (
 )
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of

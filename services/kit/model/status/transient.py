@@ -1,4 +1,4 @@
-"""Recognizes the errors after which a release continues."""
+"""Recognizes the errors after which a release or a stored operation continues."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from swarmbus.kit.model.status.legacy_text import has_error_reason
 
 
 def is_transient(error: errors.SwarmError) -> bool:
-    """Return whether the cluster didn't respond. Such an error doesn't fail a release."""
+    """Return whether the cluster didn't respond. Such an error is retried."""
     return (
         isinstance(error, errors.Unavailable | errors.Cancelled)
         or bool(error.details.retry_ms)

@@ -1,0 +1,159 @@
+"""Stored operations: work with several steps, which the leader finishes or undoes even if its command exits.
+
+Each operation is a resource that only the leader writes. See design record 0043.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from swarmbus.kit import errors
+from swarmbus.kit.model.extensions import OPERATIONS_KIND, ResourceSpec
+from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, swarmctl
+from swarmbus.kit.model.value import Value
+
+VALUE_BYTES_MAX: Final = 128 << 10
+"""The size limit of an operation's arguments, of its checkpoint, and of its result."""
+TEXT_LENGTH_MAX: Final = 2000
+LINES_MAX: Final = 30
+"""The number of warnings that an operation retains, and the number of notes of an error."""
+REPORT_INTERVAL_S: Final = 30.0
+"""How often a command that runs an operation itself reports that it is still running."""
+
+
+class OperationState(StrEnum):
+    RUNNING = "running"
+    UNDOING = "undoing"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+
+    @property
+    def is_active(self) -> bool:
+        return self in {OperationState.RUNNING, OperationState.UNDOING}
+
+
+class OperationScope(Value, frozen=True, kw_only=True):
+    """Describes an operation and the objects that it changes. Viewers of its stack can read all of it."""
+
+    title: str
+    """A noun phrase, such as "upgrade of database shop_db"."""
+    subjects: tuple[str, ...]
+    """The objects that no other operation may change meanwhile. ``why`` shows the operation for each of them.
+
+    A subject is the name of a service, which doesn't have to exist, or ``TYPE:NAME``, which requires an admin.
+    """
+    stack: str = ""
+    """The stack of the services that don't exist yet. The leader looks up the stack of the others."""
+    timeout_s: float = 3600.0
+    """The time after which the operation is undone. Undoing has the same limit."""
+    remedy: Remedy = NO_REMEDY
+    """What to do after a failure, usually the command that starts the operation again."""
+    request_key: str = ""
+    """Identifies a repeated request, if its arguments can differ, as with a random name or a resolved time."""
+
+
+class StoredError(Value, frozen=True, kw_only=True):
+    """A stored ``SwarmError``."""
+
+    code: int
+    message: str
+    notes: tuple[str, ...] = ()
+    problems: tuple[errors.Problem, ...] = ()
+
+    @classmethod
+    def from_error(cls, error: errors.SwarmError) -> StoredError:
+        notes = tuple(map(limit_text, getattr(error, "__notes__", ())[-LINES_MAX:]))
+        problems = tuple(each for each in error.details.problems[:LINES_MAX] if limit_text(str(each)) == str(each))
+        return cls(code=error.code, message=limit_text(error.message), notes=notes, problems=problems)
+
+    def to_error(self) -> errors.SwarmError:
+        error = errors.from_wire(self.code, self.message, errors.Details(problems=self.problems))
+        for note in self.notes:
+            error.add_note(note)
+        return error
+
+
+class StoredOperation(Value, frozen=True, kw_only=True):
+    """The part of an operation that viewers of its stack can read."""
+
+    id: ResourceId
+    kind: str
+    scope: OperationScope
+    by: str = ""
+    """The user or node that started the operation."""
+    state: OperationState = OperationState.RUNNING
+    step: str = ""
+    started_at: float = 0.0
+    deadline: float = 0.0
+    """When the current state times out, in seconds since the epoch."""
+    finished_at: float = 0.0
+    is_forward_only: bool = False
+    """Whether the operation has passed the last step that can be undone."""
+    is_incomplete: bool = False
+    """Whether the operation failed, and was neither finished nor undone."""
+    is_run_by_client: bool = False
+    """Whether a command runs the operation, and only records its progress here."""
+
+    def format_command(self, subcommand: str, *flags: str) -> Remedy:
+        return swarmctl("operation", subcommand, *flags, self.id[:12])
+
+
+class OperationOutcome(Value, frozen=True, kw_only=True):
+    """The part of an operation that only its user and admins can read, because it can contain the output of tasks."""
+
+    result: bytes = b""
+    error: StoredError | None = None
+    obstacle: StoredError | None = None
+    """The error that currently prevents the leader from finishing or undoing the operation."""
+    warnings: tuple[str, ...] = ()
+
+
+class OperationRecord(Value, frozen=True, kw_only=True):
+    operation: StoredOperation
+    outcome: OperationOutcome = OperationOutcome()
+    user: str = ""
+    """The user whose permissions apply. Empty for the control socket, and for the cluster itself."""
+    role: UserRole = UserRole.ADMIN
+    arguments: bytes = b""
+    checkpoint: bytes = b""
+    is_acknowledged: bool = False
+    """Whether a user has seen the failure, so that it isn't an issue."""
+
+
+def limit_text(text: str) -> str:
+    """Return text that is short enough to store, and valid UTF-8."""
+    return text.encode(errors="replace")[:TEXT_LENGTH_MAX].decode(errors="ignore")
+
+
+def encode_value(value: object, name: str) -> bytes:
+    """Encode an operation's arguments, checkpoint, or result. Raises ResourceExhausted if the value is too large."""
+    encoded = msgspec.msgpack.encode(value, order="deterministic")
+    if len(encoded) > VALUE_BYTES_MAX:
+        raise errors.ResourceExhausted(f"cannot store the operation's {name}: the limit is {VALUE_BYTES_MAX} bytes")
+    return encoded
+
+
+def encode_operation(record: OperationRecord) -> ResourceSpec:
+    annotations = Annotations(name=f"operation:{record.operation.id}")
+    return ResourceSpec(annotations=annotations, kind=OPERATIONS_KIND, payload=msgspec.msgpack.encode(record))
+
+
+def decode_operations(resources: Iterable[Resource]) -> list[OperationRecord]:
+    """Return the operations among resources, oldest first. A record that can't be decoded is skipped."""
+    records = []
+    for resource in resources:
+        if resource.spec.kind == OPERATIONS_KIND:
+            with suppress(msgspec.DecodeError):
+                record = msgspec.msgpack.decode(resource.spec.payload, type=OperationRecord)
+                if record.operation.id == resource.id:
+                    records.append(record)
+    return sorted(records, key=lambda each: each.operation.started_at)
