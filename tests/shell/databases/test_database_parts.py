@@ -57,7 +57,7 @@ def test_operator_reads_log_of_confined_database():
 def test_only_admins_read_log_of_removed_database(can_read, expected):
     state, broker = build_cluster(PROD), LogBroker()
     spec = state.services["prod"].spec
-    version = SpecVersion(id="v", service_id="prod", spec_version=1, annotations=spec.annotations, task=spec.task)
+    version = SpecVersion(id="v", service_id="prod", version=1, annotations=spec.annotations, task=spec.task)
     source = describe_log_source(state.tasks["prod"], version, has_changed_stack=False)
     selector = LogSelector(include_removed=True, removed_refs=("prod",))
     broker.subscribe(state, "s", SubscribeLogs(selector=selector), can_read)
