@@ -338,7 +338,7 @@ def test_describe_archive_rejects_unknown_directories() -> None:
     with DatabaseServer() as task:
         task.variables[ARCHIVE_VARIABLE] = str(task.volume)
         assert "is not a database's archive" in task.fail_program("describe-archive")[1]
-        for text, expected in (('{"format": 3}', "needs a later version"), ("{", "is damaged")):
+        for text, expected in (('{"format": 4}', "needs a later version"), ("{", "is damaged")):
             (task.volume / "archive.json").write_text(text)
             (task.volume / "archive.json").chmod(0o644)
             assert expected in task.fail_program("describe-archive")[1]

@@ -7,14 +7,21 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import archive_schedule as schedule
 from swarmbus.features.databases.core.archive_coverage import (
-    Commit,
     Coverage,
     WalRun,
     find_coverage,
     find_wal_runs,
     plan_restore,
 )
-from swarmbus.features.databases.core.archive_manifest import FORMAT, BaseBackup, Gap, History, JobState, Manifest
+from swarmbus.features.databases.core.archive_manifest import (
+    FORMAT,
+    BaseBackup,
+    Commit,
+    Gap,
+    History,
+    JobState,
+    Manifest,
+)
 from swarmbus.features.databases.core.archive_schedule import DAY_S, HOUR_S
 from swarmbus.features.databases.core.archive_warnings import ArchiverState, list_archive_warnings
 from swarmbus.features.databases.records import ArchiveOrigin

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core.archive_coverage import Commit, WalRun, find_coverage
-from swarmbus.features.databases.core.archive_manifest import Ancestor, BaseBackup, History, JobState, Manifest
+from swarmbus.features.databases.core.archive_coverage import WalRun, find_coverage
+from swarmbus.features.databases.core.archive_manifest import Ancestor, BaseBackup, Commit, History, JobState, Manifest
 from swarmbus.features.databases.core.archive_schedule import select_expired_backups
 from swarmbus.features.databases.core.archive_timelines import (
     ArchiveEnd,

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from math import isfinite
 from typing import Final
 
-from swarmbus.features.databases.core.archive_manifest import BaseBackup, Manifest, format_lsn, parse_lsn
+from swarmbus.features.databases.core.archive_manifest import BaseBackup, Commit, Manifest, format_lsn, parse_lsn
 from swarmbus.features.databases.records import ArchiveOrigin
 from swarmbus.features.databases.task_contract import ArchiveSummary, Period
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument
@@ -19,12 +19,6 @@ from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 
 _YEAR_10000: Final = 253_402_300_800
-
-
-class Commit(Value, frozen=True, kw_only=True):
-    lsn: int
-    """The start of the commit's WAL record."""
-    at: float
 
 
 class WalRun(Value, frozen=True, kw_only=True):
@@ -91,9 +85,7 @@ def find_coverage(backups: Sequence[BaseBackup], runs: Sequence[WalRun], segment
         usable = tuple(
             backup
             for backup in backups
-            if backup.start_lsn // segment_bytes >= run.first_segment
-            and backup.end_lsn <= commit.lsn
-            and backup.finished_at <= commit.at
+            if backup.start_lsn // segment_bytes >= run.first_segment and backup.precedes(commit)
         )
         if usable:
             spans.append(Span(last_segment=run.last_segment, last_commit=commit, backups=usable))

@@ -11,14 +11,21 @@ Invariants:
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 from typing import Final
 
-from swarmbus.kit.errors import InvalidArgument
+import msgspec
+
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.value import Value
 
+MANIFEST_FILE: Final = "archive.json"
 FORMAT: Final = 1
 BRANCHED_FORMAT: Final = 2
 """The format of an archive that has had several timelines, of which a reader of format 1 would see only the last."""
+COMPRESSED_FORMAT: Final = 3
+"""The format of an archive that can have compressed files, which a reader of format 2 would miss."""
+_BACKUP_ID: Final = re.compile(r"\d{8}T\d{6}")
 _LSN: Final = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
 
 
@@ -74,15 +81,31 @@ class History(Value, frozen=True, kw_only=True):
         return int(name[8:16], 16) * ((1 << 32) // self.segment_bytes) + int(name[16:24], 16)
 
 
+class Commit(Value, frozen=True, kw_only=True):
+    lsn: int
+    """The start of the commit's WAL record."""
+    at: float
+
+
 class BaseBackup(Value, frozen=True, kw_only=True):
     id: str
-    """Barman's name for the backup."""
+    """The name of the backup's directory."""
     start_lsn: int
     end_lsn: int
     """A restore must replay the WAL up to here to be consistent."""
     finished_at: float
     """The first whole second that the backup can restore."""
     size_bytes: int
+    """The size of the restored files."""
+    compressed_bytes: int = 0
+    """The size in the archive, or 0 for the uncompressed backups of formats 1 and 2."""
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.compressed_bytes or self.size_bytes
+
+    def precedes(self, commit: Commit) -> bool:
+        return self.end_lsn <= commit.lsn and self.finished_at <= commit.at
 
 
 class Gap(Value, frozen=True, kw_only=True):
@@ -102,6 +125,8 @@ class JobState(Value, frozen=True, kw_only=True):
     """The number of starts since the last success. A job that is killed counts, so that it can't restart in a loop."""
     error: str = ""
     """The cause of the latest failure since the last success."""
+    needed_bytes: int = 0
+    """If that cause was a lack of disk space, the free space at which another attempt can succeed."""
 
 
 class Manifest(Value, frozen=True, kw_only=True):
@@ -125,7 +150,35 @@ class Manifest(Value, frozen=True, kw_only=True):
     """The last server's ``ServerSettings.former_generation``."""
     backup_job: JobState = JobState()
     test_job: JobState = JobState()
+    index: tuple[Commit, ...] = ()
+    """A few archived commits, oldest first, which locate a time in the WAL."""
+    damaged_backups: tuple[str, ...] = ()
+    """The IDs of the base backups in which a test restore found damage."""
+    shortened_at: float | None = None
+    """When the archiver last deleted unexpired history to free disk space."""
 
     def limit_to_acknowledged(self, lsn: int) -> int:
         """Return a position, or the last one before it that no failover can abandon."""
         return min(lsn, self.acknowledged_lsn) if self.is_replicated else lsn
+
+
+class _Format(msgspec.Struct):
+    format: int
+
+
+def decode_manifest(data: bytes, location: str = MANIFEST_FILE) -> Manifest:
+    """Raises FailedPrecondition for a later format, or DataLoss. ``location`` names the file in errors."""
+    try:
+        if not FORMAT <= (found := msgspec.json.decode(data, type=_Format).format) <= COMPRESSED_FORMAT:
+            raise FailedPrecondition(f"the archive has format {found}, which needs a later version of swarmbus")
+        manifest = msgspec.json.decode(data, type=Manifest)
+    except msgspec.DecodeError as error:
+        raise DataLoss(f"{location} is damaged: {error}") from None
+    if not all(_BACKUP_ID.fullmatch(backup.id) for backup in manifest.backups):
+        raise DataLoss(f"{location} is damaged: it has an invalid backup ID")
+    if manifest.history is not None and not 1 << 20 <= manifest.history.segment_bytes <= 1 << 30:
+        raise DataLoss(f"{location} is damaged: it has an invalid segment size")
+    starts = manifest.history.list_starts() if manifest.history else []
+    if not all(older[0] < newer[0] and older[1] < newer[1] for older, newer in pairwise(starts)):
+        raise DataLoss(f"{location} is damaged: its timelines are out of order")
+    return manifest

@@ -145,10 +145,11 @@ def plan_continuation(
     return Continuation(
         manifest=replace(
             manifest,
-            format=BRANCHED_FORMAT if history.ancestors else manifest.format,
+            format=max(manifest.format, BRANCHED_FORMAT) if history.ancestors else manifest.format,
             history=history,
             backups=backups,
             backup_job=backup_job,
+            index=tuple(each for each in manifest.index if each.lsn < branch_lsn),
             is_rewound=False,
             is_replicated=source.is_replicated,
             former_generation=source.former_generation,

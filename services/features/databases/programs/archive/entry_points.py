@@ -10,10 +10,9 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmbus.features.databases.core.archive_coverage import summarize_archive
 from swarmbus.features.databases.core.archive_manifest import parse_lsn
 from swarmbus.features.databases.programs.archive.archiver import Archiver
-from swarmbus.features.databases.programs.archive.files import Archive
+from swarmbus.features.databases.programs.archive.files import describe_archive
 from swarmbus.features.databases.programs.archive.requests import Request, send_request
 from swarmbus.features.databases.programs.archive.server_session import build_client_variables
 from swarmbus.features.databases.programs.archive.tools import Tools
@@ -44,9 +43,7 @@ def run_archive(arguments: Sequence[str]) -> int:
 
 def run_describe_archive(arguments: Sequence[str]) -> int:
     _reject_arguments(arguments)
-    archive = Archive(Path(get_variable(ARCHIVE_VARIABLE)), Tools(get_runtime(RUNTIME)))
-    manifest = archive.read_manifest()
-    print(msgspec.json.encode(summarize_archive(manifest, archive.survey(manifest))).decode())
+    print(msgspec.json.encode(describe_archive(get_runtime(RUNTIME), Path(get_variable(ARCHIVE_VARIABLE)))).decode())
     return 0
 
 

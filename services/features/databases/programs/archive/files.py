@@ -26,42 +26,43 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
-from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Final
 
-import msgspec
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core.archive_coverage import Commit, Coverage, WalRun, find_coverage, find_wal_runs
+from swarmbus.features.databases.core.archive_coverage import (
+    Coverage,
+    WalRun,
+    find_coverage,
+    find_wal_runs,
+    summarize_archive,
+)
 from swarmbus.features.databases.core.archive_manifest import (
-    BRANCHED_FORMAT,
-    FORMAT,
+    MANIFEST_FILE,
+    Commit,
     History,
     Manifest,
+    decode_manifest,
     format_lsn,
     parse_lsn,
 )
 from swarmbus.features.databases.programs.archive.tools import Tools
+from swarmbus.features.databases.task_contract import ArchiveSummary
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 
 PARTIAL: Final = ".partial"
 _SEGMENT: Final = re.compile(r"[0-9A-F]{24}(\.partial)?")
-_BACKUP_ID: Final = re.compile(r"\d{8}T\d{6}")
 _BACKUP_FILES: Final = ("backup_label", "backup_manifest", "global/pg_control")
 _COMMIT: Final = re.compile(r"^rmgr: Transaction [^\n]*? lsn: (\S+), prev \S+ desc: COMMIT (\S+ \S+) UTC", re.MULTILINE)
 _SCAN_TIMEOUT_S: Final = 120.0
 
 
-class _Format(msgspec.Struct):
-    format: int
-
-
 class Archive:
     def __init__(self, root: Path, tools: Tools) -> None:
         self.root = root.absolute()
-        self.manifest_file = self.root / "archive.json"
+        self.manifest_file = self.root / MANIFEST_FILE
         self.saved = self.root / "saved"
         self.server = self.root / "server"
         self.base = self.server / "base"
@@ -81,20 +82,7 @@ class Archive:
             raise FailedPrecondition(
                 f"{self.root} is not a database's archive: it has no {self.manifest_file.name}"
             ) from None
-        try:
-            if (found := msgspec.json.decode(data, type=_Format).format) not in {FORMAT, BRANCHED_FORMAT}:
-                raise FailedPrecondition(f"the archive has format {found}, which needs a later version of swarmbus")
-            manifest = msgspec.json.decode(data, type=Manifest)
-        except msgspec.DecodeError as error:
-            raise DataLoss(f"{self.manifest_file} is damaged: {error}") from None
-        if not all(_BACKUP_ID.fullmatch(backup.id) for backup in manifest.backups):
-            raise DataLoss(f"{self.manifest_file} is damaged: it has an invalid backup ID")
-        if manifest.history is not None and not 1 << 20 <= manifest.history.segment_bytes <= 1 << 30:
-            raise DataLoss(f"{self.manifest_file} is damaged: it has an invalid segment size")
-        starts = manifest.history.list_starts() if manifest.history else []
-        if not all(older[0] < newer[0] and older[1] < newer[1] for older, newer in pairwise(starts)):
-            raise DataLoss(f"{self.manifest_file} is damaged: its timelines are out of order")
-        return manifest
+        return decode_manifest(data, str(self.manifest_file))
 
     def locate_backup(self, backup_id: str) -> Path:
         return self.base / backup_id / "data"
@@ -211,6 +199,16 @@ class Archive:
             return None
         lsn, time = commits[-1]
         return Commit(lsn=parse_lsn(lsn), at=datetime.fromisoformat(time).replace(tzinfo=UTC).timestamp())
+
+
+def describe_archive(runtime: Path, root: Path) -> ArchiveSummary:
+    """Return what an archive's files can restore. This reads only the end of each run of WAL, and needs no archiver.
+
+    Raises FailedPrecondition if the directory isn't an archive, another SwarmError, or OSError.
+    """
+    archive = Archive(root, Tools(runtime))
+    manifest = archive.read_manifest()
+    return summarize_archive(manifest, archive.survey(manifest))
 
 
 def list_segment_files(directory: Path) -> list[os.DirEntry[str]]:

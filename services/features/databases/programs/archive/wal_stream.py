@@ -21,8 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core.archive_coverage import Commit
-from swarmbus.features.databases.core.archive_manifest import Gap, History, Manifest, format_lsn
+from swarmbus.features.databases.core.archive_manifest import Commit, Gap, History, Manifest, format_lsn
 from swarmbus.features.databases.core.archive_timelines import (
     ArchiveEnd,
     Continuation,
