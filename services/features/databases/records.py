@@ -99,6 +99,22 @@ class Unfinished(Value, frozen=True, kw_only=True):
     """The spec version with which an upgrade stopped the other database's server, once it has."""
 
 
+class Access(StrEnum):
+    READ = "read"
+    WRITE = "write"
+    """Reads and changes rows, but not the schema."""
+    OWNER = "owner"
+    """Acts as ``APP_ROLE``."""
+
+
+class Role(Value, frozen=True, kw_only=True):
+    """An additional PostgreSQL login."""
+
+    access: Access
+    salt: str = ""
+    """The server derives the password from this and from one of the database's secrets, so a copy has another."""
+
+
 class Database(Value, frozen=True, kw_only=True):
     """The definition of a database."""
 
@@ -135,6 +151,17 @@ class Database(Value, frozen=True, kw_only=True):
     constraints: tuple[str, ...] = ()
     """The server's placement constraints."""
     extensions: tuple[str, ...] = ()
+    roles: dict[str, Role] = {}
+    settings: dict[str, str] = {}
+    """The engine's settings that a user has chosen."""
+    locale: str = ""
+    """The ICU locale with which the database was created, or empty to sort by code point."""
+    is_reloadable: bool = False
+    """Whether the server's tasks get the roles and the settings. Adding that to a server of 0.4.0 restarts it."""
+    alternates_logins: bool = False
+    """Whether attached services choose their login by the password, as they do from the first rotation on."""
+    next_password_hash: str = ""
+    """During a rotation, the SHA-256 hash of the new, random password."""
     history_days: int = HISTORY_DAYS
     remote_backup: RemoteBackup | None = None
     """Stored in ``REMOTE_BACKUP_LABEL``, and ignored in ``DEFINITION_LABEL``."""
