@@ -1,0 +1,32 @@
+"""Decides which settings a copy of a database gets, and describes how it differs from its source."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from swarmbus.features.databases.records import Database
+
+
+def inherit_settings(source: Database, target: Database) -> Database:
+    """Return ``target`` with the settings that belong to the source's data. Access and placement aren't among them."""
+    return replace(
+        target, memory_bytes=source.memory_bytes, extensions=source.extensions, history_days=source.history_days
+    )
+
+
+def describe_differences(source: Database | None, copy: Database) -> Iterator[str]:
+    """Yield a warning for the settings that a copy lacks. ``source`` is None if its definition is unknown."""
+    remedy = f"`swarmctl db update {copy.name}` changes that"
+    if source is None:
+        yield f"{copy.name} has the default settings, because the data doesn't include the original's: {remedy}"
+        return
+    lacks = {
+        "standbys": source.is_highly_available and not copy.is_highly_available,
+        "public port": source.is_public and not copy.is_public,
+        "constraints": not set(source.constraints) <= set(copy.constraints),
+        "remote copies": source.remote_backup is not None and copy.remote_backup is None,
+    }
+    if missing := [name for name, is_missing in lacks.items() if is_missing]:
+        yield f"unlike {source.name}, {copy.name} has no {', no '.join(missing)}: {remedy}"
