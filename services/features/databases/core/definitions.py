@@ -66,6 +66,7 @@ _DATA_SUFFIX: Final = "_data"
 _ARCHIVE_SUFFIX: Final = "_archive"
 _DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]+{_DATA_SUFFIX}")
 _NEW_DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]{{8}}{_DATA_SUFFIX}")
+_ARCHIVE_VOLUME: Final = re.compile(rf"(?P<prefix>.+){_ARCHIVE_SUFFIX}(-[0-9a-f]{{8}})?")
 _MEMBER_VOLUME: Final = re.compile(rf"(?P<data>.+{_DATA_SUFFIX})-[2-{MEMBERS}]")
 _OPTIONAL_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _OPTIONAL_NAME: Final = re.compile(r"[A-Za-z0-9_.-]*")
@@ -147,7 +148,23 @@ def is_data_volume_name(name: str) -> bool:
 
 
 def is_instance_volume_name(name: str) -> bool:
-    return name.endswith((_DATA_SUFFIX, _ARCHIVE_SUFFIX)) or bool(get_first_member_volume(name))
+    return name.endswith(_DATA_SUFFIX) or bool(get_archived_volume(name) or get_first_member_volume(name))
+
+
+def get_archived_volume(name: str) -> str:
+    """Return the instance's data volume if a name has the form of an archive's, or an empty string."""
+    found = _ARCHIVE_VOLUME.fullmatch(name)
+    return "" if found is None else found["prefix"] + _DATA_SUFFIX
+
+
+def is_archive_of(instance: Instance, name: str) -> bool:
+    """Return whether a volume is an instance's archive, or was before its archiver moved."""
+    return get_archived_volume(name) == instance.data_volume
+
+
+def name_moved_archive(instance: Instance, token: str) -> str:
+    """The token follows the last underscore, so the volume belongs to the same stack as the data volume."""
+    return f"{with_archive(instance, Engine.POSTGRES).archive_volume}-{token}"
 
 
 def get_first_member_volume(name: str) -> str:
@@ -345,10 +362,9 @@ def _is_whole_port(port: PortConfig, number: int) -> bool:
 
 
 def has_own_archive(instance: Instance) -> bool:
-    """Return whether an instance's volumes have the names that ``build_instance`` gives them."""
-    prefix = instance.data_volume.removesuffix(_DATA_SUFFIX)
+    """Return whether an instance's volumes have the names that ``build_instance`` or ``name_moved_archive`` gives."""
     is_valid = is_volume_name(instance.data_volume) and _DATA_VOLUME.fullmatch(instance.data_volume) is not None
-    return is_valid and instance.archive_volume in {"", f"{prefix}{_ARCHIVE_SUFFIX}"}
+    return is_valid and (not instance.archive_volume or is_archive_of(instance, instance.archive_volume))
 
 
 def read_origin(spec: ServiceSpec) -> Origin | None:
