@@ -25,6 +25,7 @@ from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,
     CRASHES_FACT,
     MEMBER_PASSWORD_FILE,
+    UNPROTECTED_FACT,
     UNRECOVERABLE_EXIT_CODE,
     ServerSettings,
 )
@@ -287,10 +288,41 @@ def check_seed_leads_alone_until_clone_is_complete(members: DatabaseMembers) -> 
     first.launch()
     members.wait_for(first.is_healthy, "the seed")
     members.wait_for(has_second_role, "the second role")
+    assert first.query("show synchronous_standby_names"), "the note is that of 0.4.0, whose clone can't catch up"
     first.stop()
     members.state.remove_task("cloning")
     members.state.reply = replace(members.state.reply, record="", holder_slot=0)
     assert first.run_program("describe-seed") == b"true\n"
+
+
+def test_seed_commits_alone_and_its_clones_do_not_elect_without_those_commits() -> None:
+    with DatabaseMembers() as members:
+        first, *clones = members.all
+        first.launch(EmptyOrigin())
+        members.wait_for(first.is_healthy, "the seed")
+        first.query("create table notes (text text)")
+        assert UNPROTECTED_FACT in first.facts
+        # This overrides Patroni's setting, and so holds the seed in the phase in which it commits alone.
+        first.query_as_superuser("alter system set synchronous_standby_names = ''")
+        for each in clones:
+            each.launch()
+        members.wait_for(lambda: all(each.facts.get("role") == "standby" for each in clones), "the clones")
+        assert not any(each.is_healthy() for each in clones)
+        first.signal_processes(signal.SIGSTOP, "walsender")
+        write(first, "only on the seed")
+        logged = {each: len(each.log) for each in clones}
+        first.kill()
+        members.state.remove_task(first.task_id)
+        members.wait_for(lambda: all("not the healthiest" in x.log[logged[x] :] for x in clones), "lost elections")
+        assert not members.state.reply.holder_id
+        for each in members.all:
+            (each.data / "postgresql.auto.conf").write_text("")
+        first.launch()
+        assert members.settle()[0] is first
+        assert UNPROTECTED_FACT not in first.facts
+        first.kill()
+        members.state.remove_task(first.task_id)
+        assert has_row(wait_for_successor(members, first), "only on the seed")
 
 
 def check_outdated_standbys_do_not_start(members: DatabaseMembers, member_settings: ServerSettings) -> None:

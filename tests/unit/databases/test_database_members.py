@@ -28,6 +28,7 @@ from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
     ROLE_FACT,
     STANDBYS_FACT,
+    UNPROTECTED_FACT,
     VERSION_FACT,
     ArchiveSummary,
     Period,
@@ -188,6 +189,17 @@ class Cluster(MemorySwarm):
 
 
 # -- status
+
+
+def test_seed_that_commits_alone_accepts_writes_and_does_not_survive_failure() -> None:
+    cluster = Cluster()
+    cluster.advance_time(LONG_S)
+    cluster.report()
+    report = StatusReport(facts={ROLE_FACT: "primary", STANDBYS_FACT: "[]", UNPROTECTED_FACT: "true"})
+    result = StatusResult(task_id=cluster.member(2).id, report=report)
+    cluster.reports.record_results(cluster.node_of(2), [result], cluster.now)
+    assert "writes: accepted\nsurvives another failure: no" in cluster.explain()
+    assert cluster.list_issues().keys() == {"redundancy"}
 
 
 def test_why_shows_members_of_healthy_database() -> None:

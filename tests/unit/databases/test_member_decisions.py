@@ -10,7 +10,16 @@ from swarmbus.features.databases.core import member_record as records
 from swarmbus.features.databases.core import member_volumes as volumes
 from swarmbus.features.databases.core.member_record import Electorate, MemberNote, MemberRecord
 from swarmbus.features.databases.core.member_space import FULL_BYTES, choose_standby_with_space
-from swarmbus.features.databases.core.member_volumes import Marker, Peers, Progress, Space, Step, Volume
+from swarmbus.features.databases.core.member_volumes import (
+    Marker,
+    Peers,
+    Progress,
+    SeedState,
+    SeedStep,
+    Space,
+    Step,
+    Volume,
+)
 from swarmbus.features.databases.programs.member.plugin.launcher import PATRONI_VERSION
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
@@ -45,7 +54,9 @@ RETIRED = Volume(has_data=True, is_retired=True)
         (3, OWN, None, False, Step.WAIT),
         (3, OWN, Peers(), False, Step.RUN),
         (1, SEED, Peers(), False, Step.RUN),
-        (2, SEED, Peers(has_data=True, leader=A), False, Step.WAIT),
+        (2, SEED, Peers(has_data=True, leader=A), False, Step.RUN),
+        (1, SEED, Peers(has_data=True, leader=B), False, Step.JOIN),
+        (1, SEED, Peers(has_data=True, leader=A, is_replicated=True), False, Step.JOIN),
         (2, SEED, Peers(has_data=True, is_replicated=True), False, Step.JOIN),
         (1, RETIRED, Peers(), False, Step.WARN),
         (1, RETIRED, Peers(has_data=True), False, Step.WARN),
@@ -118,6 +129,32 @@ def test_empty_record_needs_two_members_unless_seed_is_unreplicated() -> None:
     assert records.choose_electorate(MemberRecord(), A, is_seed=True) == Electorate(A, [], 0)
     leader, voters, quorum = records.choose_electorate(MemberRecord(), A, is_seed=False)
     assert (leader in records.MEMBER_NAMES, voters, quorum) == (False, [A, B, C], 1)
+
+
+def test_clone_of_seed_never_leads_alone() -> None:
+    assert records.choose_electorate(MemberRecord(), B, is_seed=True).quorum == 1
+
+
+CLONE, OLDER_CLONE = MemberNote(has_data=True, can_follow_seed=True), MemberNote(has_data=True)
+
+
+@pytest.mark.parametrize(
+    ("state", "step"),
+    [
+        (SeedState(commits_alone=True, notes=(CLONE,)), SeedStep.WAIT),
+        (SeedState(commits_alone=True, flushed_lsn=1 << 30, standby_lsn=9), SeedStep.WAIT),
+        (SeedState(commits_alone=True, flushed_lsn=10, standby_lsn=9), SeedStep.REQUIRE_STANDBY),
+        (SeedState(commits_alone=True, notes=(MemberNote(),)), SeedStep.REQUIRE_STANDBY),
+        (SeedState(commits_alone=False, standby_lsn=9), SeedStep.WAIT),
+        (SeedState(commits_alone=False, requires_standby=True, standby_lsn=9), SeedStep.MEASURE),
+        (SeedState(commits_alone=False, alone_until_lsn=10, standby_lsn=9, notes=(CLONE,)), SeedStep.WAIT),
+        (SeedState(commits_alone=False, alone_until_lsn=10, standby_lsn=10), SeedStep.ADMIT_VOTERS),
+        (SeedState(commits_alone=False, alone_until_lsn=10, notes=(MemberNote(),)), SeedStep.WAIT),
+        (SeedState(commits_alone=False, alone_until_lsn=10, notes=(OLDER_CLONE,)), SeedStep.ADMIT_VOTERS),
+    ],
+)
+def test_seed_admits_voters_only_when_standby_has_every_commit(state: SeedState, step: SeedStep) -> None:
+    assert volumes.choose_seed_step(state) is step
 
 
 def test_sole_voter_leads_alone_only_while_it_is_known_to_be_current() -> None:

@@ -5,7 +5,10 @@ imports only the standard library.
 
 Every acknowledged commit is on two of the three members. So the better of any two copies has all of them, provided that
 neither can still receive WAL, and that no two histories share a timeline number. A member leads without a second copy
-only if it was the last primary, if it was that primary's only standby, or if no other copy has ever run.
+only if it was the last primary, if it was that primary's only standby, or if it is the *seed*.
+
+The seed is the first copy. It commits alone while the others clone it, so they neither vote nor lead until the seed has
+seen every commit on one of them (``choose_seed_step`` in ``member_volumes.py``).
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 MEMBER_NAMES: Final = ("member_1", "member_2", "member_3")
 """Each slot's name in Patroni, which is also that of its replication slot and of its connection to the primary."""
+SEED_NAME: Final = MEMBER_NAMES[0]
 ANY_MEMBER: Final = f"ANY 1 ({','.join(MEMBER_NAMES)})"
 """The value of ``synchronous_standby_names`` wherever Patroni would choose ``*`` or nothing."""
 MARKER_FILE: Final = "member.json"
@@ -56,6 +60,8 @@ class MemberNote:
     has_data: bool = False
     is_seed: bool = False
     """``Marker.is_seed``."""
+    can_follow_seed: bool = False
+    """False for a member of 0.4.0, whose clone doesn't stream until it may vote."""
     is_retired: bool = False
     """``Volume.is_retired``."""
     verifier: str = ""
@@ -113,7 +119,7 @@ def choose_electorate(record: MemberRecord, name: str, *, is_seed: bool) -> Elec
     """
     if record.is_sole_voter_current:
         return Electorate(record.leader, record.voters, 0)
-    if not record.leader and is_seed:
+    if not record.leader and is_seed and name == SEED_NAME:
         return Electorate(name, [], 0)
     leader = record.leader or _UNKNOWN_LEADER
     return Electorate(leader, _list_others(leader), 1)

@@ -5,7 +5,7 @@ Invariants:
 - Only slot 1 creates or adopts data, and only while nothing shows that its generation has data elsewhere.
 - Data without a marker is never replaced or rewound.
 - Slot 1 never rejoins a generation that it has left to become a single server.
-- No clone of the seed runs until the seed has recorded that it can no longer lead alone.
+- No clone of the seed votes until the seed has recorded that it can no longer commit or lead alone.
 - A copy is deleted before its replacement is complete only if two other members have every commit.
 """
 
@@ -14,12 +14,13 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
-from swarmbus.features.databases.core.member_record import get_member_name
+from swarmbus.features.databases.core.member_record import MemberNote, get_member_name
 from swarmbus.features.databases.task_contract import ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.value import Value
 
 SEED_SLOT: Final = 1
+CAUGHT_UP_BYTES: Final = 16 << 20
 FIRST_NOTE_WAIT_S: Final = 30.0
 """The time for which the others wait for slot 1 after the record was emptied, because it may have left them."""
 STALLED_S: Final = 30.0
@@ -33,7 +34,9 @@ class Marker(Value, frozen=True, kw_only=True):
 
     generation: str
     is_seed: bool = False
-    """In slot 1, whether no other copy has run yet. In another slot, whether slot 1 may still assume that."""
+    """In slot 1, whether no other copy may vote yet. In another slot, whether slot 1 may still assume that."""
+    commits_alone: bool = False
+    """Whether the seed acknowledges commits without a standby. Once cleared, it is never set again."""
 
 
 class Volume(Value, frozen=True, kw_only=True):
@@ -70,7 +73,7 @@ class Step(Enum):
     TAKE_OVER = auto()
     """Turn the last primary of the former generation into a single server's data."""
     JOIN = auto()
-    """Record that this clone of the seed may run."""
+    """Record that the generation no longer has a seed, so that this copy is an ordinary voter."""
     WARN = auto()
     """Keep running only so that the note tells the others that the generation is retired."""
 
@@ -107,7 +110,10 @@ def choose_member_step(
     if marker is not None and marker.generation == settings.generation:
         if not volume.has_data or volume.is_unusable:
             return Step.CLONE
-        return Step.RUN if slot == SEED_SLOT else _choose_clone_step(marker, peers, waited_s)
+        # This also applies to slot 1, whose disk may have been rolled back to a time when it committed alone.
+        if marker.is_seed and peers is not None and (peers.is_replicated or has_other_leader):
+            return Step.JOIN
+        return Step.RUN if slot == SEED_SLOT else _choose_clone_step(peers, waited_s)
     if marker is not None and marker.generation != settings.former_generation:
         raise _reject(settings, slot, "has a copy from another period of high availability")
     if slot != SEED_SLOT:
@@ -127,12 +133,48 @@ def choose_member_step(
     return Step.SEED if volume.has_data else Step.FILL
 
 
-def _choose_clone_step(marker: Marker, peers: Peers | None, waited_s: float) -> Step:
+def _choose_clone_step(peers: Peers | None, waited_s: float) -> Step:
     if peers is None:
         return Step.WAIT
-    if marker.is_seed:
-        return Step.JOIN if peers.is_replicated else Step.WAIT
     return Step.RUN if peers.leader or peers.has_first_note or waited_s >= FIRST_NOTE_WAIT_S else Step.WAIT
+
+
+class SeedState(Value, frozen=True, kw_only=True):
+    """What the seed observes while it is the primary."""
+
+    commits_alone: bool
+    """``Marker.commits_alone``."""
+    requires_standby: bool = False
+    """Whether PostgreSQL has ``synchronous_standby_names``."""
+    flushed_lsn: int = 0
+    standby_lsn: int = 0
+    """The highest position that a streaming member has flushed, or 0."""
+    alone_until_lsn: int = 0
+    """A position after the last commit that needed no standby, or 0 if it isn't measured yet."""
+    notes: tuple[MemberNote, ...] = ()
+
+
+class SeedStep(Enum):
+    WAIT = auto()
+    REQUIRE_STANDBY = auto()
+    MEASURE = auto()
+    """Determine ``SeedState.alone_until_lsn``."""
+    ADMIT_VOTERS = auto()
+
+
+def choose_seed_step(state: SeedState) -> SeedStep:
+    """Return the seed's next step toward having every acknowledged commit on two members.
+
+    A member of 0.4.0 can't catch up first. It gets its role only after the measurement, so its clone has those commits.
+    """
+    older = [each for each in state.notes if not each.can_follow_seed]
+    if state.commits_alone:
+        has_caught_up = state.standby_lsn > 0 and state.flushed_lsn - state.standby_lsn < CAUGHT_UP_BYTES
+        return SeedStep.REQUIRE_STANDBY if has_caught_up or older else SeedStep.WAIT
+    if not state.alone_until_lsn:
+        return SeedStep.MEASURE if state.requires_standby else SeedStep.WAIT
+    is_copied = state.standby_lsn >= state.alone_until_lsn or any(each.has_data for each in older)
+    return SeedStep.ADMIT_VOTERS if is_copied else SeedStep.WAIT
 
 
 def describe_retirement(settings: ServerSettings) -> tuple[str, str]:

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from swarmbus.features.databases.records import MEMBERS
-from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, MemberRole, Standby
+from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, UNPROTECTED_FACT, MemberRole, Standby
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Node, Task
@@ -116,7 +116,8 @@ def assess_replication(seen: Observation) -> Replication:
         if each.role in {MemberState.DOWN, MemberState.STARTING, MemberState.CLONING, MemberState.WAITING}
         or (standbys is not None and not each.is_synchronous and _is_covered(seen, primary, tasks[each.slot]))
     ]
-    if any(each.is_synchronous for each in others):
+    is_unprotected = standbys is not None and UNPROTECTED_FACT in seen.reports[primary.id].report.facts
+    if is_unprotected or any(each.is_synchronous for each in others):
         writes = Writes.ACCEPTED
     elif all(each.role is MemberState.DOWN for each in others) or (standbys is not None and missing == others):
         writes = Writes.BLOCKED

@@ -90,7 +90,7 @@ async def _add_members(context: Context, database: Database, base: Database, tim
         await lifecycle.wait_until_ready(context, base, timeout_s=timeout_s)
         await _remove_former_members(context, base, timeout_s)
         context.output.print_to_stderr(
-            f"restarting {database.name} as the primary; writes wait until a standby has copied its data"
+            f"restarting {database.name} as the primary; it cannot fail over until the standbys have copied its data"
         )
         members = await lifecycle.with_new_generation(context, database)
     await lifecycle.apply_database(context, members, refresh_runtime=True, replaces=base.instance, base=base)

@@ -38,8 +38,8 @@ def _list_retired(task: ServerTask) -> list[str]:
     return path.read_text(errors="replace").split() if path.exists() else []
 
 
-def write_marker(task: ServerTask, *, is_seed: bool = False) -> None:
-    marker = Marker(generation=task.settings.generation, is_seed=is_seed)
+def write_marker(task: ServerTask, *, is_seed: bool = False, commits_alone: bool = False) -> None:
+    marker = Marker(generation=task.settings.generation, is_seed=is_seed, commits_alone=commits_alone)
     write_atomic(task.volume / MARKER_FILE, msgspec.json.encode(marker))
 
 

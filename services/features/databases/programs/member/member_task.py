@@ -42,7 +42,13 @@ class MemberTask(ServerTask):
     def build_note(self, *, has_data: bool) -> MemberNote:
         volume = inspect_volume(self)
         is_seed = volume.marker is not None and volume.marker.is_seed
-        return MemberNote(has_data=has_data, is_seed=is_seed, is_retired=volume.is_retired, verifier=self.verifier)
+        return MemberNote(
+            has_data=has_data,
+            is_seed=is_seed,
+            can_follow_seed=True,
+            is_retired=volume.is_retired,
+            verifier=self.verifier,
+        )
 
     def build_login(self, slot: int) -> Mapping[str, str]:
         """Return the variables with which a client program connects to another member."""

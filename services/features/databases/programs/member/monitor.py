@@ -11,11 +11,20 @@ from typing import Final
 import msgspec
 
 from swarmbus.features.databases.core.member_config import WAL_LIMIT_FILE, get_member_role
-from swarmbus.features.databases.core.member_record import MEMBER_NAMES
-from swarmbus.features.databases.core.member_volumes import STALLED_S, UNSTARTED_S, Progress, track_progress
+from swarmbus.features.databases.core.member_record import MEMBER_NAMES, MemberNote
+from swarmbus.features.databases.core.member_volumes import (
+    CAUGHT_UP_BYTES,
+    STALLED_S,
+    UNSTARTED_S,
+    Marker,
+    Progress,
+    SeedState,
+    SeedStep,
+    choose_seed_step,
+    track_progress,
+)
 from swarmbus.features.databases.core.server_tuning import (
     MEMBER_GROUP,
-    MIB,
     choose_retained_wal_bytes,
     find_disk_warnings,
     find_wal_warnings,
@@ -37,6 +46,7 @@ from swarmbus.features.databases.task_contract import (
     ROLE_FACT,
     SIZE_FACT,
     STANDBYS_FACT,
+    UNPROTECTED_FACT,
     VERSION_FACT,
     MemberRole,
     Standby,
@@ -48,7 +58,7 @@ from swarmbus.kit.runtime.files import read_text_or_empty
 
 _INTERVAL_S: Final = 1.0
 _QUERY_TIMEOUT_S: Final = 30.0
-_CAUGHT_UP_BYTES: Final = 16 * MIB
+_CHECKPOINT_TIMEOUT_S: Final = 900.0
 _POSITION_QUERY: Final = """
 SELECT pg_is_in_recovery(), pg_last_wal_replay_lsn() - '0/0',
     EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'),
@@ -58,6 +68,12 @@ SELECT pg_is_in_recovery(), pg_last_wal_replay_lsn() - '0/0',
 _STANDBYS_QUERY: Final = """
 SELECT DISTINCT ON (application_name) application_name, greatest(pg_current_wal_lsn() - replay_lsn, 0), sync_state
 FROM pg_stat_replication WHERE state IN ('streaming', 'catchup') ORDER BY application_name, backend_start DESC
+"""
+_COMMITS_QUERY: Final = f"""
+SELECT current_setting('synchronous_standby_names') <> '', bool_or(sync_state = 'quorum'),
+    pg_current_wal_flush_lsn() - '0/0', max(flush_lsn) - '0/0'
+FROM pg_stat_replication WHERE state = 'streaming' AND application_name IN {MEMBER_NAMES}
+    AND pg_has_role(usesysid, '{MEMBER_GROUP}', 'member')
 """
 _FACTS_QUERY: Final = f"""
 SELECT split_part(current_setting('server_version'), ' ', 1), pg_database_size('{APP_DATABASE}'), max(retained),
@@ -110,6 +126,8 @@ class Monitor:
         self.stopped = threading.Event()
         self._admin: Connection | None = None
         self._voters: Sequence[str] = ()
+        self._alone_until_lsn = 0
+        self._is_unprotected = False
         self._progress: dict[float, Progress] = {}
         """By time limit, because a standby that keeps crashing alternates between two kinds of positions."""
         self._setup: threading.Thread | None = None
@@ -146,9 +164,13 @@ class Monitor:
         self._admin, self._has_set_up_roles = None, False
 
     def _check(self) -> None:
-        state = read_state()
+        state, marker = read_state(), inspect_volume(self._task).marker
+        seed = marker if marker is not None and marker.is_seed else None
         if state is not None:
-            self._voters = state.record.voters
+            if seed is not None and state.peers.is_replicated:
+                write_marker(self._task)
+                seed = None
+            self._voters = state.voters if seed is None else ()
         if not is_accepting_connections(self._task.data):
             self._disconnect()
             self._check_unstarted(state)
@@ -158,7 +180,7 @@ class Monitor:
         self._admin = admin = self._admin or Connection(self._task, timeout_s=_QUERY_TIMEOUT_S, is_local=True)
         in_recovery, replayed, is_streaming, is_idle = admin.execute(_POSITION_QUERY).rows[0]
         if in_recovery == "f":
-            self._check_primary(admin, state)
+            self._check_primary(admin, state, seed)
             return
         self._has_set_up_roles = False
         lag_bytes = None
@@ -166,7 +188,7 @@ class Monitor:
             lag_bytes = state.primary.member.get("xlog_location", 0) - int(replayed or 0)
         self._track(state, replayed, STALLED_S, is_idle=is_idle == "t" and (lag_bytes or 0) > 0)
         self._report(MemberRole.STANDBY if is_streaming == "t" else MemberRole.WAITING, admin)
-        is_current = is_streaming == "t" and lag_bytes is not None and lag_bytes < _CAUGHT_UP_BYTES
+        is_current = is_streaming == "t" and lag_bytes is not None and lag_bytes < CAUGHT_UP_BYTES
         if is_current:
             self._clone_warnings = ()
             self._progress.pop(UNSTARTED_S, None)
@@ -197,25 +219,54 @@ class Monitor:
         self._progress[limit_s] = progress = track_progress(progress, position, _INTERVAL_S, is_waiting=is_waiting)
         self.is_stalled = is_waiting and progress.stalled_s >= limit_s
 
-    def _check_primary(self, admin: Connection, state: SharedState | None) -> None:
+    def _check_primary(self, admin: Connection, state: SharedState | None, seed: Marker | None) -> None:
         task, self._progress, self.is_stalled = self._task, {}, False
         if not self._has_set_up_roles:
             set_up_roles(task, admin)
             self._has_set_up_roles, self._setup_warnings = True, None
         if state is not None:
-            verifiers = {slot: note.verifier for slot, note in state.notes.items() if slot != task.slot}
-            # A complete clone waits for this, and can then vote.
-            if state.has_clone and (marker := inspect_volume(task).marker) and marker.is_seed:
-                write_marker(task)
+            notes = {slot: note for slot, note in state.notes.items() if slot != task.slot}
+            if seed is not None:
+                self._advance_seed(admin, seed, tuple(notes.values()))
+            is_strict = seed is None or self._alone_until_lsn > 0
+            verifiers = {slot: note.verifier for slot, note in notes.items() if is_strict or note.can_follow_seed}
             set_up_member_roles(admin, {**verifiers, task.slot: task.verifier})
         if self._setup_warnings is None and not (self._setup and self._setup.is_alive()):
             # Rebuilding indexes can take hours.
             self._setup = threading.Thread(target=self._set_up_app_database, name="database setup", daemon=True)
             self._setup.start()
             self._setup.join(_INTERVAL_S)
-        self._report(MemberRole.PRIMARY, admin, list_standbys(admin, self._voters))
+        standbys, self._is_unprotected = list_standbys(admin, self._voters), False
+        if not any(each.is_synchronous for each in standbys):
+            requires_standby, has_standby, *_ = admin.execute(_COMMITS_QUERY).rows[0]
+            self._is_unprotected = requires_standby == "f" or has_standby == "t"
+        self._report(MemberRole.PRIMARY, admin, standbys)
         if self._setup_warnings is not None:
             task.set_ready(is_ready=True)
+
+    def _advance_seed(self, admin: Connection, marker: Marker, notes: tuple[MemberNote, ...]) -> None:
+        requires_standby, _, flushed_lsn, standby_lsn = admin.execute(_COMMITS_QUERY).rows[0]
+        state = SeedState(
+            commits_alone=marker.commits_alone,
+            requires_standby=requires_standby == "t",
+            flushed_lsn=int(flushed_lsn),
+            standby_lsn=int(standby_lsn or 0),
+            alone_until_lsn=self._alone_until_lsn,
+            notes=notes,
+        )
+        match choose_seed_step(state):
+            case SeedStep.REQUIRE_STANDBY:
+                write_marker(self._task, is_seed=True)
+            case SeedStep.MEASURE:
+                # Commits wait only once the checkpointer has applied the setting, which it does before a checkpoint.
+                with Connection(self._task, timeout_s=_CHECKPOINT_TIMEOUT_S, is_local=True) as connection:
+                    connection.execute("CHECKPOINT")
+                self._alone_until_lsn = int(admin.execute("SELECT pg_current_wal_flush_lsn() - '0/0'").rows[0][0])
+            case SeedStep.ADMIT_VOTERS:
+                write_marker(self._task)
+                log("a standby has every commit, so a failover is possible from now on")
+            case SeedStep.WAIT:
+                pass
 
     def _set_up_app_database(self) -> None:
         try:
@@ -229,7 +280,7 @@ class Monitor:
     def _report(self, role: MemberRole, admin: Connection | None = None, standbys: Sequence[Standby] = ()) -> None:
         task, now = self._task, SystemClock().monotonic()
         warnings = list(self._setup_warnings or ()) if role is MemberRole.PRIMARY else list(self._clone_warnings)
-        summary = (role, [(each.slot, each.is_synchronous) for each in standbys], list(warnings))
+        summary = (role, self._is_unprotected, [(each.slot, each.is_synchronous) for each in standbys], list(warnings))
         if summary == self._reported and now - self._reported_at < STATUS_INTERVAL_S:
             return
         disk, facts = task.measure_disk(), {ROLE_FACT: role.value}
@@ -246,6 +297,8 @@ class Monitor:
                 self._wal_limit_bytes = limit_bytes
         if role is MemberRole.PRIMARY:
             facts[STANDBYS_FACT] = msgspec.json.encode([msgspec.structs.asdict(each) for each in standbys]).decode()
+            if self._is_unprotected:
+                facts[UNPROTECTED_FACT] = "true"
         if restored_to := read_text_or_empty(task.data / RESTORED_TO_FILE):
             facts[RESTORED_TO_FACT] = restored_to
         with suppress(OSError):  # A full disk makes the report stale, which is an issue.

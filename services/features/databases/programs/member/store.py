@@ -46,9 +46,10 @@ class SharedState:
         return note if is_held and note is not None and note.is_primary else None
 
     @property
-    def has_clone(self) -> bool:
-        """Whether a member other than the seed has data."""
-        return any(note.has_data for slot, note in self.notes.items() if slot != SEED_SLOT)
+    def voters(self) -> list[str]:
+        """The record's voters, without the other members that don't vote yet."""
+        waiting = {member_record.get_member_name(slot) for slot, note in self.notes.items() if note.is_seed}
+        return [each for each in self.record.voters if each not in waiting]
 
     @property
     def peers(self) -> Peers:

@@ -158,7 +158,7 @@ def _make_seed(task: MemberTask, lock: int) -> None:
         set_up_app_database(task)
         drop_member_roles(admin)
         set_up_member_roles(admin, {task.slot: task.verifier})
-    write_marker(task, is_seed=True)
+    write_marker(task, is_seed=True, commits_alone=True)
 
 
 def _run_patroni(task: MemberTask, lock: int, warnings: list[StatusWarning]) -> bool:

@@ -73,7 +73,7 @@ def _find_standby_with_space(task: MemberTask) -> int | None:
     if not is_writable(task.data) or (state := read_state()) is None or not state.is_holder:
         return None
     with Connection(task, timeout_s=_READY_TIMEOUT_S) as admin:
-        return choose_standby_with_space(list_standbys(admin, state.record.voters), state.notes)
+        return choose_standby_with_space(list_standbys(admin, state.voters), state.notes)
 
 
 def _hand_over(task: MemberTask, wanted: int | None) -> int:
@@ -97,7 +97,7 @@ def _choose_target(task: MemberTask, wanted: int | None) -> tuple[int, int]:
     reason = "the managers don't respond"
     for state in _poll(_READY_TIMEOUT_S):
         with Connection(task, timeout_s=_READY_TIMEOUT_S) as admin:
-            standbys = list_standbys(admin, state.record.voters)
+            standbys = list_standbys(admin, state.voters)
         staying = {each.slot for each in state.reply.tasks if not each.is_stopping}
         ready = [
             (each.lag_bytes, each.slot)

@@ -57,7 +57,9 @@ class LeaseStore(dcs.AbstractDCS):
         """The monotonic time until which this member may be the primary."""
         self._cycle_started_at = self._unlocked_at = time.monotonic()
         self._is_locked = self._is_holder = self._has_failed = False
-        self._note = MemberNote(has_data=True, is_seed=self._is_seed(), verifier=self._settings["verifier"])
+        self._note = MemberNote(
+            has_data=True, is_seed=self.is_seed(), can_follow_seed=True, verifier=self._settings["verifier"]
+        )
         self._sent_note = self._note
         self._notes: dict[int, MemberNote] = {}
         self._status = ""
@@ -65,8 +67,8 @@ class LeaseStore(dcs.AbstractDCS):
         self._program = socket.socket(fileno=os.dup(0))
         threading.Thread(target=self._keep_lease, name="lease renewal", daemon=True).start()
 
-    def _is_seed(self) -> bool:
-        return bool(json.loads((self.volume / member_record.MARKER_FILE).read_bytes()).get("is_seed"))
+    def is_seed(self) -> bool:
+        return read_marker_flag(self.volume, "is_seed")
 
     def start_cycle(self) -> None:
         self._cycle_started_at = time.monotonic()
@@ -148,7 +150,7 @@ class LeaseStore(dcs.AbstractDCS):
         return loader(path)
 
     def _postgresql_cluster_loader(self, _path: str) -> Any:
-        is_seed = self._note.is_seed and self._is_seed()
+        is_seed = self._note.is_seed and self.is_seed()
         if is_seed != self._note.is_seed:
             self._note = replace(self._note, is_seed=is_seed)
         reply = self._call()
@@ -283,6 +285,11 @@ class LeaseStore(dcs.AbstractDCS):
     # The configuration and the topology come from the task, and Patroni neither creates nor deletes a database.
     set_ttl = set_retry_timeout = set_config_value = _write_failsafe = _write_leader_optime = _ignore
     take_leader = cancel_initialization = delete_cluster = delete_sync_state = _mpp_cluster_loader = _ignore
+
+
+def read_marker_flag(volume: Path, name: str) -> bool:
+    """Return a field of the volume's ``Marker``, which the member's program can clear at any time."""
+    return bool(json.loads((volume / member_record.MARKER_FILE).read_bytes()).get(name))
 
 
 def _get_leader_version(reply: Reply) -> int:

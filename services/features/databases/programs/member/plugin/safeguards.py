@@ -29,6 +29,7 @@ from patroni.postgresql.sync import parse_sync_standby_names
 
 from swarmbus.features.databases.core import member_record
 from swarmbus.features.databases.core.member_record import MemberRecord
+from swarmbus.features.databases.programs.member.plugin.lease_store import read_marker_flag
 
 _DETACHED_TAG: Final = "detached_after_lease"
 _DETACH_TIMEOUT_S: Final = 1.5
@@ -52,9 +53,12 @@ class MemberConfigHandler(ConfigHandler):
     def write_postgresql_conf(self, configuration: Any = None) -> None:
         """Require a member's confirmation in every role, so that no start or promotion precedes the setting."""
         configuration = (configuration or self._server_parameters).copy()
-        names = configuration.get("synchronous_standby_names")
-        configuration["synchronous_standby_names"] = member_record.restrict_standby_names(names)
+        names = member_record.restrict_standby_names(configuration.get("synchronous_standby_names"))
+        configuration["synchronous_standby_names"] = "" if self.commits_alone() else names
         super().write_postgresql_conf(configuration)
+
+    def commits_alone(self) -> bool:
+        return read_marker_flag(Path(self._postgresql.data_dir).parent, "commits_alone")
 
 
 class MemberPostgresql(Postgresql):
@@ -134,6 +138,8 @@ class MemberHa(ha.Ha):
         connected to it would then confirm commits that the winner lacks.
         """
         postgres = self.state_handler
+        if postgres.name != member_record.SEED_NAME and self.dcs.is_seed():
+            return False  # The seed may have the only copy of a commit. A standby that isn't detached has no vote.
         if postgres.is_starting() or postgres.is_primary() or not self._detach():
             return False
         postgres.reset_cluster_info_state(None)
@@ -190,9 +196,17 @@ class MemberHa(ha.Ha):
         return record is not None
 
     def process_sync_replication(self) -> None:
+        postgres, record = self.state_handler, self.dcs.record
+        if postgres.config.commits_alone():
+            return
+        if postgres.is_primary() and not postgres.synchronous_standby_names():
+            # Patroni assumes that the setting has been in effect since the promotion, so it wouldn't write it again.
+            postgres.config.write_postgresql_conf()
+            postgres.reload()
+            return
         super().process_sync_replication()
-        record = self.dcs.record
-        if len(record.voters) == 1 and not record.is_sole_voter_current and self.state_handler.is_primary():
+        has_new_sole_voter = len(record.voters) == 1 and not record.is_sole_voter_current
+        if has_new_sole_voter and postgres.is_primary() and not self.dcs.is_seed():
             self._confirm_sole_voter(record)
 
     def _confirm_sole_voter(self, record: MemberRecord) -> None:
