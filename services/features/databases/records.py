@@ -67,6 +67,17 @@ class Instance(Value, frozen=True, kw_only=True):
     """The generation whose last primary was in slot 1 when the data became single again. No other can start alone."""
 
 
+class Term(Value, frozen=True, kw_only=True):
+    """The time in which a name's backups went to one volume. It lasts until the next term."""
+
+    volume: str
+    """An archive, or Valkey's data volume."""
+    since: float = 0.0
+    """A Unix time, or 0 for the volume with which the database was created."""
+    periods: tuple[tuple[float, float], ...] = ()
+    """The restorable periods when the archiver last stopped. Only the status uses them."""
+
+
 class RemoteBackup(Value, frozen=True, kw_only=True):
     """A copy of the backups outside the cluster."""
 
@@ -168,6 +179,8 @@ class Database(Value, frozen=True, kw_only=True):
     expires_at: float | None = None
     """The Unix time at which a fork is deleted. The leader reads it from an expiry record, and not from here."""
     unfinished: Unfinished | None = None
+    terms: tuple[Term, ...] = ()
+    """The history of the name. Only ``apply_database`` writes it, and ``read_terms`` reads it."""
     former_name: str = ""
     """The database that had this instance until a promotion or an upgrade. Its repository has the earlier snapshots."""
 

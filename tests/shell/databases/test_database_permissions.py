@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions, specs
-from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy
 from swarmbus.features.databases.records import Database, Engine, Operation, Unfinished
 from swarmbus.features.databases.workflows import lifecycle, promote, removal, restore
 from swarmbus.features.databases.workflows.restore import RestoreRequest
+from swarmbus.features.databases.workflows.restore_sources import RestoreSource
 from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control
@@ -154,8 +154,8 @@ def test_admin_does_not_continue_fork_that_operator_marked() -> None:
 
 
 def test_copy_is_confined_when_source_is_but_tags_are_not() -> None:
-    tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="v", since=0.0, is_confined=False)
-    copy, request = RemoteCopy(snapshot_id="s", at=1.0, tags=tags), RestoreRequest(source="prod", name="copy")
+    copy = RestoreSource(engine=Engine.POSTGRES, major_version=18, is_confined=False)
+    request = RestoreRequest(source="prod", name="copy")
     assert Cluster().run(lambda context: restore._plan(context, request, FORK, CONFINED, copy)).is_confined
 
 

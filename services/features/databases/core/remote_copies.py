@@ -1,26 +1,28 @@
-"""Describes the snapshots of a database's backup job, and selects those that can restore a time."""
+"""Describes the snapshots of a database's backup job, and their tags."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import groupby
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 
 from swarmbus.features.databases.core.extensions import is_extension_name
-from swarmbus.features.databases.records import Engine
-from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.features.databases.core.history import are_valid_terms
+from swarmbus.features.databases.core.task_output import TIME_MAX
+from swarmbus.features.databases.records import Engine, Term
+from swarmbus.features.databases.task_contract import Period
 from swarmbus.kit.model.value import Value
 
 _PREFIX: Final = "swarmbus-database-"
-ARCHIVE_LAG_S: Final = 60.0
-"""A snapshot that is this much later than a time almost certainly has the WAL of that time."""
+_PERIODS_MAX: Final = 32
 
 
 class CopyTags(Value, frozen=True, kw_only=True):
-    """The tags of a snapshot, from which a new cluster builds the definition. Only admins write them."""
+    """The tags of a snapshot, from which a new cluster builds the definition. Only admins write them.
+
+    Lists are separated by plus signs, because a comma separates tags.
+    """
 
     engine: Engine
     major_version: int
@@ -30,9 +32,12 @@ class CopyTags(Value, frozen=True, kw_only=True):
     """The time since which the instance has served the name, or since which the name has been backed up."""
     is_confined: bool
     extensions: str = ""
-    """Separated by plus signs, because a comma separates tags."""
     first_volume: str = ""
     """The instance with which this history of promotions and upgrades began, if it is another one."""
+    terms: str = ""
+    """The name's terms, each as ``VOLUME@SINCE``. Empty if version 0.4.0 created the job."""
+    periods: str = ""
+    """The restorable periods, each as ``START-END``. The job adds this tag, unless it has version 0.4.0."""
 
     @property
     def history(self) -> str:
@@ -40,7 +45,15 @@ class CopyTags(Value, frozen=True, kw_only=True):
         return self.first_volume or self.volume
 
     def list_extensions(self) -> tuple[str, ...]:
-        return tuple(filter(None, self.extensions.split("+")))
+        return _split(self.extensions)
+
+    def list_terms(self) -> tuple[Term, ...]:
+        pairs = (each.split("@") for each in _split(self.terms))
+        return tuple(Term(volume=volume, since=float(since)) for volume, since in pairs)
+
+    def list_periods(self) -> tuple[Period, ...]:
+        pairs = (each.split("-") for each in _split(self.periods))
+        return tuple(Period(start=float(start), end=float(end)) for start, end in pairs)
 
     def format(self) -> list[str]:
         return [f"{_PREFIX}{name}={value}" for name, value in msgspec.to_builtins(self).items()]
@@ -52,6 +65,20 @@ class RemoteCopy(Value, frozen=True, kw_only=True):
     snapshot_id: str
     at: float
     tags: CopyTags
+    branch: str = ""
+    """Differs between the snapshots of two disks with the same volume, as after a rollback."""
+    forked_at: float = 0.0
+    """The time of the last snapshot that the branch shares with an earlier one, or 0."""
+    branched_at: float = 0.0
+    """The time of the branch's first snapshot, which may have been deleted, or 0 for the first branch."""
+
+
+def format_terms(terms: Iterable[Term]) -> str:
+    return "+".join(f"{each.volume}@{each.since:.6f}" for each in terms)
+
+
+def format_periods_tag(periods: tuple[Period, ...]) -> str:
+    return f"{_PREFIX}periods=" + "+".join(f"{each.start:.6f}-{each.end:.6f}" for each in periods[-_PERIODS_MAX:])
 
 
 def parse_copy_tags(tags: Iterable[str]) -> CopyTags | None:
@@ -59,60 +86,17 @@ def parse_copy_tags(tags: Iterable[str]) -> CopyTags | None:
     pairs = [each.removeprefix(_PREFIX).partition("=")[::2] for each in tags if each.startswith(_PREFIX)]
     try:
         parsed = msgspec.convert(dict(pairs), CopyTags, strict=False)
-    except msgspec.ValidationError:
+        terms, periods = parsed.list_terms(), parsed.list_periods()
+    except (msgspec.ValidationError, ValueError):
         return None
-    is_valid = len(dict(pairs)) == len(pairs) and all(map(is_extension_name, parsed.list_extensions()))
+    is_valid = (
+        len(dict(pairs)) == len(pairs)
+        and all(map(is_extension_name, parsed.list_extensions()))
+        and (not terms or are_valid_terms(terms))
+        and all(0 <= each.start <= each.end < TIME_MAX for each in periods)
+    )
     return parsed if is_valid else None
 
 
-def select_history(
-    copies: Sequence[RemoteCopy], name: str, *, chosen: str = "", own: str = "", includes_replaced: bool = False
-) -> list[RemoteCopy]:
-    """Return the snapshots of the database that the user means. Raises FailedPrecondition if that is unclear.
-
-    ``chosen`` is the volume that the user named, and ``own`` is that of the database in this cluster.
-    """
-    if volume := chosen or own:
-        found = [each for each in copies if each.tags.volume == volume]
-        if not found:
-            raise _build_choice_error(f"{name} has no remote copy of volume {volume}", copies)
-        histories = {each.tags.history for each in found}
-        return (
-            [each for each in copies if each.tags.history in histories] if includes_replaced and not chosen else found
-        )
-    # After a cluster restore, an instance that had been replaced can write again.
-    is_rewound = max(copies, key=lambda each: each.tags.since).tags.volume != copies[-1].tags.volume
-    is_unrelated = len({each.tags.history for each in copies}) > 1 and len({each.tags.volume for each in copies}) > 1
-    if is_rewound or is_unrelated:
-        raise _build_choice_error(f"several databases have had the name {name}, and the newest may be empty", copies)
-    return list(copies)
-
-
-def _build_choice_error(message: str, copies: Sequence[RemoteCopy]) -> FailedPrecondition:
-    error = FailedPrecondition(message)
-    for volume in dict.fromkeys(each.tags.volume for each in copies):
-        found = [each for each in copies if each.tags.volume == volume]
-        since, last = min(each.tags.since for each in found), found[-1].at
-        error.add_note(
-            f"for the one that was backed up from {format_timestamp(since)} to {format_timestamp(last)}, add "
-            f"--instance {volume}"
-        )
-    return error
-
-
-def select_copies(copies: Sequence[RemoteCopy], at: float | None) -> list[RemoteCopy]:
-    """Return the snapshots to try for a time, given all of them, oldest first.
-
-    Only the instance that served the name at that time counts. The archive of a promoted instance also covers the time
-    before its promotion, but with data that no application saw.
-    """
-    if at is None or not copies:
-        return list(copies[-1:])
-    ordered = sorted(copies, key=lambda each: (each.tags.since, each.at))
-    terms = [list(group) for _, group in groupby(ordered, key=lambda each: each.tags.volume)]
-    term = next((each for each in reversed(terms) if each[0].tags.since <= at), terms[0])
-    if term[-1].tags.engine is Engine.VALKEY:
-        return [each for each in copies if each.at <= at][-1:]
-    # The last snapshot has the most WAL. An earlier one may still have a base backup that the archiver has deleted.
-    earliest = next((each for each in term if each.at >= at + ARCHIVE_LAG_S), term[-1])
-    return list(dict.fromkeys((term[-1], earliest)))
+def _split(text: str) -> tuple[str, ...]:
+    return tuple(filter(None, text.split("+")))

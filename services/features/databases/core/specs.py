@@ -285,6 +285,22 @@ def build_inspection_spec(database: Database, server: specs.ServiceSpec) -> spec
     )
 
 
+def build_archive_inspection_spec(
+    database: Database, archiver: specs.ServiceSpec, volume: str, image: str
+) -> specs.ServiceSpec:
+    """Return the spec of a temporary task that has the runtime and one of the archives of a database."""
+    spec = build_inspection_spec(database, archiver)
+    name = get_volume_base_name(volume, {STACK_LABEL: database.stack})
+    container = replace(
+        spec.task.container,
+        image=image,
+        env=(f'{contract.ARCHIVE_VARIABLE}={{{{.Task.Volume "{name}"}}}}',),
+        mounts=(replace(_build_mount(volume, "/archive"), read_only=True),),
+        secrets=(),
+    )
+    return replace(spec, task=replace(spec.task, container=container, placement=specs.Placement()))
+
+
 def build_archiver_spec(
     database: Database, references: References, *, avoided_node_id: NodeId | None = None
 ) -> specs.ServiceSpec:

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, history, specs, task_output
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
 from swarmbus.features.databases.core.member_volumes import SEED_SLOT
@@ -29,11 +29,13 @@ from swarmbus.features.databases.core.service_keys import DEFINITION
 from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine, Instance, Origin, UpgradeOrigin
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import (
+    ARCHIVE_FACT,
     LEASE_S,
     PROGRAM,
     STATUS_FILE,
     STOP_GRACE_PERIOD_S,
     UNRECOVERABLE_EXIT_CODE,
+    Period,
     Program,
 )
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, keeps_newer_runtime
@@ -64,7 +66,7 @@ from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS, is_confined
-from swarmbus.operations.context import Context
+from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
 from swarmbus.operations.task_replacements import explain_failed_start
 
@@ -314,10 +316,13 @@ async def apply_database(
         },
         network_id=(await _ensure_network(context, database, server)).id if database.has_network else None,
     )
+    periods = await _fetch_last_periods(context, current, database)
     if current is not None and not has_instance:
         for name in (current.name, get_archiver_name(current.name)):
             await stop_service(context, name)
-    database, is_changed = await _apply_server(context, database, current, references, origin, server_node, version)
+    database, is_changed = await _apply_server(
+        context, database, current, references, origin, server_node, version, periods
+    )
     if database.is_stopped:
         await wait_until_stopped(context, database.name)  # The archiver must receive the server's last commits.
     if has_archiver(database):
@@ -420,6 +425,7 @@ async def _apply_server(
     origin: Origin | None,
     node_id: NodeId | None,
     version: int | None,
+    periods: Sequence[Period],
 ) -> tuple[Database, bool]:
     """Store the server's spec. Returns the stored definition, and whether the spec changed.
 
@@ -437,10 +443,33 @@ async def _apply_server(
         if server is not None and stored is not None and definitions.has_same_volumes(stored, database.instance):
             origin = definitions.read_origin(server.spec)
         merged = database if current is None or replaced is None else merge_settings(replaced, database, current)
+        merged = await _with_terms(context, merged, current, periods)
         spec = specs.build_server_spec(merged, references, origin, node_id=None if origin is None else node_id)
         with suppress(Conflict):
             return merged, await _store_service(context.client, server, spec)
     raise Conflict(f"database {database.name} is being changed by another command: try again")
+
+
+async def _fetch_last_periods(context: Context, current: Database | None, database: Database) -> tuple[Period, ...]:
+    """Return the periods of an archiver, if the new definition stops it or gives it another archive."""
+    if current is None or not (
+        database.is_stopped or current.instance.archive_volume != database.instance.archive_volume
+    ):
+        return ()
+    with suppress(SwarmError):
+        if not current.is_stopped and (archiver := await find_archiver(context.client, current)):
+            for each in await context.client.services.status_reports(archiver.id):
+                return task_output.parse_summary(each.report.facts.get(ARCHIVE_FACT, ""), archiver.name).periods
+    return ()
+
+
+async def _with_terms(
+    context: Context, database: Database, current: Database | None, periods: Sequence[Period]
+) -> Database:
+    terms = () if current is None else history.read_terms(current, await context.client.services.list())
+    volume = history.get_backed_up_volume(database)
+    now = await fetch_cluster_time(context) if terms and terms[-1].volume != volume else 0.0
+    return history.with_terms(database, history.continue_terms(history.record_periods(terms, periods), volume, now))
 
 
 async def _apply_archiver(context: Context, database: Database, references: specs.References) -> bool:

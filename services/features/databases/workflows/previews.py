@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Database, Engine, Operation
-from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore
+from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore_sources
 from swarmbus.features.databases.workflows.status import DatabaseStatus
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -68,7 +68,7 @@ async def preview_restore(context: Context, name: str, *, source: SeenDatabase, 
     if not 0 < at <= await fetch_cluster_time(context):
         raise InvalidArgument.at("time", "must be in the past", time)
     if status.restorable and not any(each.start < at + 1 <= each.end for each in status.restorable):
-        raise restore.build_uncovered_error(source.name, at, status.restorable)
+        raise restore_sources.build_uncovered_error(source.name, at, status.restorable)
     if database.engine is Engine.VALKEY and await context.is_operator():
         raise PermissionDenied("only admins can restore a Valkey database: ask an admin")
     await lifecycle.new_database(context, name, database.engine, stack=database.stack, source=database)

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, history, specs
 from swarmbus.features.databases.records import Database, Operation, Unfinished
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.expiry import remove_expiry
@@ -122,9 +122,7 @@ async def check_replaceable(context: Context, old: Database) -> None:
 
 async def copy_before_replacement(context: Context, old: Database) -> None:
     """Bring the remote copy up to date, because its job is about to follow the other instance."""
-    if old.remote_backup is None or await lifecycle.describe_volume_outage(
-        context, remote_backup.get_backed_up_volume(old)
-    ):
+    if old.remote_backup is None or await lifecycle.describe_volume_outage(context, history.get_backed_up_volume(old)):
         return
     try:
         async with asyncio.timeout(LAST_COPY_TIMEOUT_S):

@@ -25,7 +25,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
-from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, parse_copy_tags
+from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
+from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_terms, parse_copy_tags
 from swarmbus.features.databases.core.specs import find_name_problems
 from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup
@@ -53,6 +54,7 @@ from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
+from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations import system_services
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -80,6 +82,17 @@ class Repository(NamedTuple):
     source: jobs.BackupRepository
     image: str
     """The runtime with restic."""
+
+    def belongs_to(self, name: str) -> bool:
+        return self.source.repository == _name_repository(name)
+
+
+class Download(Value, frozen=True, kw_only=True):
+    repository: Repository
+    snapshot_id: str
+    at: float
+    patterns: tuple[str, ...] = ()
+    """The files that the restore needs, or none for the whole snapshot."""
 
 
 def parse_restore_time(text: str, now: float) -> float:
@@ -205,6 +218,22 @@ async def back_up_now(context: Context, database: Database) -> bool:
     return True
 
 
+async def reveal_branch(context: Context, database: Database) -> None:
+    """Run a database's job, because a disk that was rolled back starts its branch only with its next snapshot."""
+    try:
+        async with asyncio.timeout(BACKUP_WAIT_S):
+            await back_up_now(context, database)
+    except (FailedPrecondition, TimeoutError) as error:
+        reason = str(error) or "the job did not finish in time"
+        _warn(context, f"cannot check whether the disk with the archive of {database.name} was rolled back: {reason}")
+
+
+async def list_job_histories(context: Context, name: str) -> set[str]:
+    """Return the ``CopyTags.history`` of a database's jobs, which no operator can have written."""
+    known = _list_jobs(await context.client.services.list(), name)
+    return {tags.history for each in known if (tags := _read_tags(each.spec))}
+
+
 async def find_copies(
     context: Context, database: Database, name: str, *, only_latest: bool
 ) -> dict[RemoteCopy, Repository]:
@@ -231,8 +260,8 @@ async def find_copies(
                 _warn(context, f"the restore may miss a later backup: {error}")
             continue
         # An operator can write the former name, so it must not give access to another instance's snapshots.
-        is_own = repository.source.repository == _name_repository(database.name)
-        found |= {each: repository for each in copies if is_own or each.tags.volume == volume}
+        is_own = repository.belongs_to(database.name)
+        found |= {each: repository for each in copies if is_own or is_same_instance(each.tags.volume, volume)}
         if only_latest and is_current and any(each.tags.volume == volume for each in copies):
             break
     return found
@@ -288,13 +317,11 @@ async def list_remote_copies(context: Context, repository: Repository, name: str
     ]
 
 
-async def download_copy(
-    context: Context, repository: Repository, copy: RemoteCopy, volume: str, constraints: Sequence[str]
-) -> None:
+async def download_copy(context: Context, download: Download, volume: str, constraints: Sequence[str]) -> None:
     """Restore a snapshot as a new volume, and wait until the volume is pinned. Raises FailedPrecondition."""
-    key, services = VolumeKey(engine="", name=volume), context.client.services
+    key, services, repository = VolumeKey(engine="", name=volume), context.client.services, download.repository
     request = restore.BackupSelection(
-        repository.source, snapshot_selection.SnapshotSelector(id=copy.snapshot_id, until=0.0)
+        repository.source, snapshot_selection.SnapshotSelector(id=download.snapshot_id, until=0.0)
     )
     job = await restore.start_restore(context, key, request, (), constraints, {REPLACED_NODE: ""}, repository.image)
     try:
@@ -366,6 +393,7 @@ async def _apply_job(context: Context, database: Database, remote: RemoteBackup,
         is_confined=database.is_confined,
         extensions="+".join(database.extensions),
         first_volume=next((found.history for each in known if (found := _read_tags(each.spec))), ""),
+        terms=format_terms(read_terms(database, await client.services.list())),
     )
     for job in known:
         if _get_copied_volume(job) == volume and _read_destination(job) == remote:
@@ -490,10 +518,6 @@ def _read_destination(job: Service) -> RemoteBackup:
 def _get_copied_volume(job: Service) -> str:
     assert job.spec.task.copies is not None, "a backup job copies a volume"
     return job.spec.task.copies.name
-
-
-def get_backed_up_volume(database: Database) -> str:
-    return database.instance.archive_volume or database.instance.data_volume
 
 
 def _warn(context: Context, text: str) -> None:

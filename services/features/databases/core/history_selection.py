@@ -1,0 +1,245 @@
+"""Selects the local archive or remote snapshot with the data that a database's name had at a time.
+
+The cluster and each snapshot record the name's terms. These records differ after a cluster restore, a disk rollback, or
+the removal of a database, and none of them takes precedence.
+
+Invariants:
+
+- A backup is selected only if its instance served the name at that time, according to every record of that time.
+- An archive on a rolled-back disk appears to cover the time that it missed. If a remote branch shows that, the user
+  must choose.
+- Each listed choice selects a backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import floor, inf
+from typing import Final, NamedTuple
+
+from swarmbus.features.databases.core import history
+from swarmbus.features.databases.core.remote_copies import RemoteCopy
+from swarmbus.features.databases.records import Engine, Term
+from swarmbus.features.databases.task_contract import Period
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.value import Value
+
+ARCHIVE_LAG_S: Final = 60.0
+"""A snapshot that is this much later than a time almost certainly has the WAL of that time."""
+LOCAL: Final = "local"
+"""Takes the place of a branch in ``--instance``, and selects the archive in the cluster."""
+
+
+class Backup(Value, frozen=True, kw_only=True):
+    """An archive in the cluster, or a remote snapshot."""
+
+    volume: str
+    periods: tuple[Period, ...]
+    """The times that it can restore, oldest first. A snapshot of Valkey stands for every later time."""
+    copy: RemoteCopy | None = None
+    is_inherited: bool = False
+    """Whether the snapshot was taken under the instance's former name, whose terms it has."""
+
+    @property
+    def branch(self) -> str:
+        return LOCAL if self.copy is None else self.copy.branch
+
+    @property
+    def is_dump(self) -> bool:
+        return self.copy is not None and self.copy.tags.engine is Engine.VALKEY
+
+    @property
+    def last_at(self) -> float:
+        """The time of its newest data."""
+        return self.periods[-1].start if self.is_dump else self.periods[-1].end
+
+    def covers(self, at: float | None) -> bool:
+        return any(at is None or each.start <= at <= each.end for each in self.periods)
+
+
+class Choice(NamedTuple):
+    instance: str
+    """The value of ``--instance``."""
+    at: float | None
+    description: str
+
+
+class Unrestorable(FailedPrecondition):
+    """No backup, or more than one, has the data. The message is the reason."""
+
+
+class _Record(NamedTuple):
+    """The name's terms, as they were known at a time."""
+
+    at: float
+    terms: tuple[Term, ...]
+    history: str = ""
+
+    def continues(self, earlier: _Record) -> bool:
+        # A job can copy a replaced instance once more before the next job replaces it.
+        lags = (0.0, ARCHIVE_LAG_S) if self.history in {"", earlier.history} else (0.0,)
+        volumes = [history.find_serving_volume(self.terms, earlier.at - each) for each in lags]
+        return earlier.terms[-1].volume in volumes or (not volumes[0] and self.history in {"", earlier.history})
+
+
+def describe_copy(copy: RemoteCopy, *, is_inherited: bool = False) -> Backup:
+    """Without a tag for its periods, a snapshot is assumed to cover every earlier time, until its manifest is read."""
+    assumed = Period(start=copy.at, end=inf) if copy.tags.engine is Engine.VALKEY else Period(start=0.0, end=copy.at)
+    periods = copy.tags.list_periods() or (assumed,)
+    return Backup(volume=copy.tags.volume, periods=periods, copy=copy, is_inherited=is_inherited)
+
+
+def select_backup(
+    name: str, terms: Sequence[Term], backups: Sequence[Backup], at: float | None, chosen: str = ""
+) -> Backup:
+    """Return the backup for a time, or the one with the newest data. Raises Unrestorable.
+
+    ``terms`` are those of the database in this cluster, and are empty for ``--from``. ``chosen`` is the user's choice,
+    as ``VOLUME`` or ``VOLUME@BRANCH``, which overrides the terms.
+    """
+    backups = [each for each in backups if each.periods]
+    volume, has_branch, branch = chosen.partition("@")
+    if chosen:
+        own = [x for x in backups if x.volume == volume and (not has_branch or x.branch == branch)]
+        if not own:
+            raise Unrestorable(f"it has no backup of {chosen}")
+        known: Sequence[Term] = (Term(volume=volume),)
+    else:
+        records = _list_records(name, terms, backups)
+        if not records:
+            raise Unrestorable("it has no complete backup")
+        volume = _find_last_volume(terms, records) if at is None else _find_volume(records, backups, at)
+        # The archives of one instance overlap, because a moved archiver continues from the remote copy.
+        own = [each for each in backups if history.is_same_instance(each.volume, volume)]
+        known = records[-1].terms
+    covering = [each for each in own if each.covers(at)]
+    if not covering:
+        raise Unrestorable(_explain_gap(known, own if chosen else backups, volume, has_backups=bool(own)))
+    best = max(covering, key=lambda each: _rank(each, at))
+    # The running archiver's data is what the name has now, whatever another disk has written.
+    is_current = at is None and best.copy is None
+    for each in () if is_current else sorted({x.volume for x in own} if at is not None else {best.volume}):
+        if fork := _find_fork(own, each, at):
+            raise Unrestorable(fork)
+    return best
+
+
+def list_choices(backups: Sequence[Backup], at: float | None) -> Iterator[Choice]:
+    """Yield a restore for each instance and branch: of the time if it has that, or else of the nearest time."""
+    backups = sorted((each for each in backups if each.periods), key=lambda each: each.last_at)
+    groups: dict[str, list[Backup]] = {}
+    branches = {(each.volume, each.branch) for each in backups if each.copy is not None}
+    for each in backups:
+        is_branched = sum(volume == each.volume for volume, _ in branches) > 1
+        groups.setdefault(f"{each.volume}@{each.branch}" if is_branched else each.volume, []).append(each)
+    for instance, group in groups.items():
+        periods = [period for each in group for period in each.periods]
+        nearest = at
+        if at is not None and not any(each.covers(at) for each in group):
+            seconds = (floor(x) + 0.999999 for each in periods for x in (each.start, each.end - 1) if 0 < x < inf)
+            covered = (x for x in seconds if at < group[-1].last_at and any(each.covers(x) for each in group))
+            nearest = min(((abs(x - at), x) for x in covered), default=(0.0, None))[1]
+        yield Choice(instance, nearest, _format_range(min(each.start for each in periods), group[-1].last_at))
+
+
+def format_periods(periods: Sequence[Period]) -> str:
+    return ", and ".join(_format_range(each.start, each.end) for each in periods)
+
+
+def _format_range(start: float, end: float) -> str:
+    if end == inf:
+        return f"from {format_timestamp(start)} on"
+    return f"from {format_timestamp(start)} to {format_timestamp(end)}" if start else f"until {format_timestamp(end)}"
+
+
+def _list_records(name: str, terms: Sequence[Term], backups: Sequence[Backup]) -> list[_Record]:
+    """Return the records of the snapshots, oldest first, and then that of the cluster."""
+    copies = [(each.last_at, each.copy.tags) for each in backups if each.copy is not None and not each.is_inherited]
+    jobs = sorted({(tags.since, tags.volume, tags.history) for _, tags in copies})
+    records = []
+    for at, tags in copies:
+        # Version 0.4.0 tags only the start of each job. The first job of a history can be later than its instance.
+        own = tags.list_terms() or tuple(
+            Term(
+                volume=volume,
+                since=0.0 if index == 0 and volume == tags.history and history.is_created_for(volume, name) else since,
+            )
+            for index, (since, volume, _) in enumerate(x for x in jobs if x[2] == tags.history and x[0] <= tags.since)
+        )
+        records.append(_Record(max(at, own[-1].since), own, tags.history))
+    return [*sorted(records, key=lambda each: each.at), *([_Record(inf, tuple(terms))] if terms else [])]
+
+
+def _find_last_volume(terms: Sequence[Term], records: Sequence[_Record]) -> str:
+    last = records[-1]
+    volume = last.terms[-1].volume
+    if not terms and not all(
+        last.continues(x) or history.is_same_instance(x.terms[-1].volume, volume) for x in records
+    ):
+        raise Unrestorable("several databases have had that name, and the newest may be empty or outdated")
+    return volume
+
+
+def _find_volume(records: Sequence[_Record], backups: Sequence[Backup], at: float) -> str:
+    earlier, later = [x for x in records if x.at < at], [x for x in records if x.at >= at]
+    covering = {each.volume for each in backups if each.covers(at)}
+    claims, first = set[str](), ""
+    for record in later:
+        term = next((each for each in reversed(record.terms) if each.since <= at), None)
+        if term is not None and (term.since or any(history.is_same_instance(term.volume, x) for x in covering)):
+            claims.add(term.volume)
+        elif term is not None:
+            first = first or term.volume  # A first term has no start, so its instance may not have existed yet.
+    # An instance that the next record doesn't have can have served until that record.
+    if earlier and not (later and later[0].continues(earlier[-1])):
+        last = earlier[-1]
+        is_related = not later or later[0].terms[0].volume in {each.volume for each in last.terms}
+        if is_related or not claims:
+            claims.add(last.terms[-1].volume)
+    if len(claims) > 1:
+        raise Unrestorable("several databases may have had that name then, as after a cluster restore or a rollback")
+    if not (claims or first):
+        raise Unrestorable("its data was replaced later, and there is no record of which data it had then")
+    return claims.pop() if claims else first
+
+
+def _rank(backup: Backup, at: float | None) -> tuple[float, ...]:
+    if at is None or backup.is_dump:
+        return backup.last_at, backup.copy is None
+    # The first snapshot after a time is from the disk that was in use then, even if version 0.4.0 recorded no branch.
+    has_margin = backup.last_at >= at + ARCHIVE_LAG_S
+    return backup.copy is None, has_margin, -backup.last_at if has_margin else backup.last_at
+
+
+def _find_fork(backups: Sequence[Backup], volume: str, at: float | None) -> str:
+    """Return a description if two disks with one volume can have had different data at a time."""
+    copies = sorted(((x.copy, x) for x in backups if x.copy and x.volume == volume), key=lambda pair: pair[0].at)
+    for head in {copy.branch: copy for copy, _ in copies}.values():
+        older = {copy.branch for copy, _ in copies if copy.branched_at < head.branched_at}
+        rivals = [(copy, each) for copy, each in copies if copy.branch in older and copy.at > head.forked_at]
+        if not rivals:
+            continue
+        rival_at, rival_end = rivals[-1][0].at, max(each.periods[-1].end for _, each in rivals)
+        if is_concurrent := rival_at > head.branched_at:
+            until = next((copy.at for copy, _ in copies if copy.at > min(rival_at, head.at)), inf)
+        else:
+            until = head.branched_at
+        # A period that starts with a later base backup, as in an archive that replaces a lost one, has missed nothing.
+        newer = (each for each in backups if each.volume != volume or each.branch not in older)
+        periods = (x for each in newer for x in each.periods if x.start <= rival_end)
+        is_doubtful = is_concurrent or any(at is None or each.start <= at <= each.end for each in periods)
+        if is_doubtful and (at is None or head.forked_at < at < until):
+            after = f" after {format_timestamp(head.forked_at)}" if head.forked_at else ""
+            return f"its backups have several branches{after}, because a disk was rolled back or copied"
+    return ""
+
+
+def _explain_gap(terms: Sequence[Term], backups: Sequence[Backup], volume: str, *, has_backups: bool) -> str:
+    periods = history.limit_to_terms(
+        terms, lambda term: (p for x in backups if history.is_same_instance(x.volume, term.volume) for p in x.periods)
+    )
+    reasons = [] if has_backups else [f"no complete backup of volume {volume} is available"]
+    if periods:
+        reasons.append(f"its history covers only {format_periods(periods)}")
+    return ", and ".join(reasons) or f"no backup of volume {volume} covers that time"
