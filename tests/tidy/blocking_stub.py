@@ -27,6 +27,7 @@ CORE_MODULES = (
     "nodes",
     "secrets_configs",
     "quotas",
+    "operations",
     "registries",
     "services",
     "sessions",

@@ -166,6 +166,7 @@ _CORE_GROUPS = (
     CommandGroup(name="history", summary="show an object's change history"),
     CommandGroup(name="image", summary="distribute images without a registry"),
     CommandGroup(name="port-forward", summary="forward local ports to a task"),
+    CommandGroup(name="operation", summary="follow and cancel long operations"),
     CommandGroup(name="quota", summary="manage resource quotas of stacks"),
     CommandGroup(name="rebalance", summary="rebalance tasks across nodes"),
     CommandGroup(name="registry", summary="manage logins for image registries"),

@@ -45,6 +45,7 @@ from swarmbus.dispatcher.shell.metrics import StoreMetrics
 from swarmbus.dispatcher.shell.metrics_history import HistoryKeeper
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
+from swarmbus.dispatcher.shell.stored_operations import OperationRunner
 from swarmbus.dispatcher.shell.swarm_clock import ClusterClock
 from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.dispatcher.shell.watches import WatchStreams
@@ -179,7 +180,12 @@ class DispatcherApp:
         # Without this, the first request that needs a part would block the leader while it is imported.
         for kind in (RulesPart, VolumeProtectionPart, HealthPart, LoopsPart):
             load_parts(kind)
-        dependencies = ControllerDependencies(requests=requests, replica=self._replica, settings=self._settings)
+        operations = OperationRunner(requests, self._settings.control_socket)
+        self._replica.add_listener(operations.on_store_changes)
+        self._controllers.append(operations)
+        dependencies = ControllerDependencies(
+            requests=requests, replica=self._replica, settings=self._settings, operations=operations
+        )
         for part in load_parts(ControllerPart):
             if (controller := part.start(dependencies)) is not None:
                 self._controllers.append(controller)

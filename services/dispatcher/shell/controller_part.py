@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import ClassVar
+from typing import ClassVar, Protocol
 
 from msgspec import Struct
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.kit.features import FeaturePart
+from swarmbus.kit.model.stored_operations import StoredOperation
+from swarmbus.kit.model.value import Value
 from swarmbus.kit.store.replica import StoreReplica
+
+
+class OperationSubmitter(Protocol):
+    async def submit(self, kind: str, arguments: Value) -> StoredOperation:
+        """Start an operation in the cluster's own name, or return the active one for an identical request.
+
+        Raises FailedPrecondition if a subject is locked, and Unimplemented if a manager can't run operations.
+        """
 
 
 class ControllerDependencies(Struct, frozen=True, kw_only=True):
     requests: RequestProcessor
     replica: StoreReplica
     settings: DispatcherSettings
+    operations: OperationSubmitter
 
 
 class Controller:

@@ -49,6 +49,7 @@ from swarmbus.kit.messages import (
     registry_logins,
     secrets_configs,
     sign_ins,
+    stored_operations,
     volumes,
 )
 from swarmbus.kit.messages.host_usage import NodeUsage
@@ -86,11 +87,12 @@ _EXCLUSIVE_METHODS = frozenset(
     }
 )
 _SERIALIZED_METHODS = frozenset(
-    {control.UPDATE_NODE.name, control.REMOVE_NODE.name, control.LEAVE.name}
+    {control.UPDATE_NODE.name, control.REMOVE_NODE.name, control.LEAVE.name, stored_operations.START_OPERATION.name}
     | {each.call.name for each in list_feature_methods() if each.is_serialized}
 )
 _SELF_AUTHORIZING_METHODS = frozenset(
     {images.OPEN_STACK_STORE.name, *_LOGIN_METHODS, *(each.name for each in sign_ins.USER_METHODS)}
+    | {stored_operations.START_OPERATION.name, stored_operations.CANCEL_OPERATION.name}
     | {each.call.name for each in list_feature_methods() if each.is_self_authorizing}
 )
 """The methods that write only system objects, whose names and types the caller can't choose."""

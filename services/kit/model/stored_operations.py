@@ -16,7 +16,7 @@ from swarmbus.kit import errors
 from swarmbus.kit.model.extensions import OPERATIONS_KIND, ResourceSpec
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, swarmctl
 from swarmbus.kit.model.value import Value
@@ -56,9 +56,12 @@ class OperationScope(Value, frozen=True, kw_only=True):
     timeout_s: float = 3600.0
     """The time after which the operation is undone. Undoing has the same limit."""
     remedy: Remedy = NO_REMEDY
-    """What to do after a failure, usually the command that starts the operation again."""
+    """Advice after a failure, such as "run" and the command that starts the operation again."""
     request_key: str = ""
     """Identifies a repeated request, if its arguments can differ, as with a random name or a resolved time."""
+
+    def overlaps(self, other: OperationScope) -> bool:
+        return not {each.lower() for each in self.subjects}.isdisjoint(map(str.lower, other.subjects))
 
 
 class StoredError(Value, frozen=True, kw_only=True):
@@ -103,6 +106,26 @@ class StoredOperation(Value, frozen=True, kw_only=True):
     is_run_by_client: bool = False
     """Whether a command runs the operation, and only records its progress here."""
 
+    @property
+    def is_run_by_leader(self) -> bool:
+        """Whether the operation is active, and locks its subjects."""
+        return self.state.is_active and not self.is_run_by_client
+
+    @property
+    def can_be_undone(self) -> bool:
+        return self.state is OperationState.RUNNING and not self.is_forward_only
+
+    def is_abandoned(self, now: float) -> bool:
+        """Return whether the command that ran the operation has stopped reporting."""
+        return self.is_run_by_client and self.state.is_active and now > self.deadline
+
+    def describe_progress(self) -> str:
+        state = "is being undone" if self.state is OperationState.UNDOING else "is in progress"
+        text = f"the {self.scope.title} {state}" + (f" (step: {self.step})" if self.step else "")
+        if self.is_run_by_client:
+            return f"{text}, in a command of {self.by}; if that command was stopped, {self.scope.remedy}"
+        return f"{text}: follow it with {self.format_command('wait')}"
+
     def format_command(self, subcommand: str, *flags: str) -> Remedy:
         return swarmctl("operation", subcommand, *flags, self.id[:12])
 
@@ -120,9 +143,8 @@ class OperationOutcome(Value, frozen=True, kw_only=True):
 class OperationRecord(Value, frozen=True, kw_only=True):
     operation: StoredOperation
     outcome: OperationOutcome = OperationOutcome()
-    user: str = ""
-    """The user whose permissions apply. Empty for the control socket, and for the cluster itself."""
-    role: UserRole = UserRole.ADMIN
+    user: User | None = None
+    """The user whose permissions apply. None for the control socket, and for the cluster itself."""
     arguments: bytes = b""
     checkpoint: bytes = b""
     is_acknowledged: bool = False

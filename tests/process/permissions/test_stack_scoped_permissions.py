@@ -55,6 +55,7 @@ from swarmbus.kit.messages import (
     volumes,
 )
 from swarmbus.kit.messages import exec as commands
+from swarmbus.kit.messages import stored_operations as operations
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.messages.registry import BY_NAME
@@ -83,6 +84,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
+from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.web.shell.context import HandlerContext, ListenerKind
 from swarmbus.web.shell.server import make_app
@@ -429,6 +431,13 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     releases.FOLLOW_RELEASE.name: lambda _: [releases.FollowReleaseRequest(stack="prod", number=1)],
     releases.START_RELEASE.name: lambda _: [releases.StartReleaseRequest(plan=ReleasePlan(stack="prod"))],
     releases.REPORT_REJECTION.name: lambda _: [releases.ReportRejectionRequest(stack="prod")],
+    operations.LIST_OPERATIONS.name: lambda _: [operations.ListOperationsRequest()],
+    operations.START_OPERATION.name: lambda _: [operations.StartOperationRequest(kind="volume.test-restore")],
+    operations.FOLLOW_OPERATION.name: lambda _: [operations.FollowOperationRequest(ref="prod")],
+    operations.CANCEL_OPERATION.name: lambda _: [operations.CancelOperationRequest(ref="prod")],
+    operations.REPORT_OPERATION.name: lambda _: [
+        operations.ReportOperationRequest(kind="x", scope=OperationScope(title="x", subjects=("prod",)))
+    ],
     quotas.SET_QUOTA.name: lambda _: [quotas.SetQuotaRequest(quota=Quota(stack="site", limits=QuotaLimits(tasks=1)))],
     quotas.REMOVE_QUOTA.name: lambda _: [quotas.RemoveQuotaRequest(stack="prod*")],
     alerts.TRY.name: lambda _: [alerts.TryAlertRequest(name="x")],

@@ -25,6 +25,7 @@ from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control, sign_ins
 from swarmbus.kit.messages.exec import OPEN, ReadFiles, RunCommand
 from swarmbus.kit.messages.registry import METHODS
+from swarmbus.kit.messages.stored_operations import CANCEL_OPERATION, START_OPERATION
 from swarmbus.kit.model.objects import (
     Config,
     Extension,
@@ -72,11 +73,14 @@ from tests.support.simulated.convergence import a_node
 VIEWER = replace(OPERATOR, name="vera", role=UserRole.VIEWER)
 PASSWORDS = b"ada:$2y$05$" + b"a" * 53
 RELEASE_WRITES = (START_RELEASE, REPORT_REJECTION)
+OPERATION_WRITES = (START_OPERATION, CANCEL_OPERATION)
+"""An operation also runs as its user. ``test_stored_operations.py`` checks these methods."""
 SIGN_IN_WRITES = (sign_ins.CREATE_LINK, sign_ins.REDEEM_LINK, sign_ins.REVOKE_SESSIONS)
 WRITES = [
     each
     for each in METHODS
-    if (getattr(each, "is_write", False) or each is OPEN) and each not in (*RELEASE_WRITES, *SIGN_IN_WRITES)
+    if (getattr(each, "is_write", False) or each is OPEN)
+    and each not in (*RELEASE_WRITES, *OPERATION_WRITES, *SIGN_IN_WRITES)
 ]
 """A release changes objects only through the other methods, as its user. ``test_release_outcomes.py`` checks that."""
 OPERATOR_WRITES = [each for each in WRITES if MINIMUM_ROLE.get(each.name, UserRole.ADMIN) is not UserRole.ADMIN]

@@ -55,7 +55,8 @@ def test_every_write_to_existing_object_resolves_its_name_within_stack_scope() -
     free = {name for name in write_methods if (rule := RULES[name]) is not None and rule.check is no_check}
     creations = {f"control.create_{noun}" for noun in ("service", "secret", "config", "network")}
     sign_ins = {"control.create_sign_in_link", "control.redeem_sign_in_link", "control.revoke_user_sessions"}
-    assert free == {*creations, *sign_ins, "control.start_release"}  # Sessions belong to users, not to stacks.
+    stored = {"control.start_release", "control.start_operation", "control.cancel_operation"}  # The leader checks them.
+    assert free == {*creations, *sign_ins, *stored}  # Sessions belong to users, not to stacks.
 
 
 def test_stack_scoped_user_reads_metrics_and_status_reports_of_own_services_only() -> None:

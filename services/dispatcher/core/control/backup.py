@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.control.stored_operations import stop_restored_operation
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     UNKNOWN_NODE,
@@ -64,6 +65,7 @@ from swarmbus.kit.model.objects import (
     Node,
     NodeDescription,
     Object,
+    Resource,
     Secret,
     Service,
     SpecVersion,
@@ -255,6 +257,8 @@ class _PartRestore:
                 yield replace(with_meta(obj, Meta()), publications=(), message="")
             case Task():
                 yield replace(with_meta(obj, Meta()), node_id=None, networks=())
+            case Resource():
+                yield with_meta(self._apply_feature_rules(stop_restored_operation(obj, self._at)), Meta())
             case _:
                 yield with_meta(self._apply_feature_rules(obj), Meta())
 

@@ -12,7 +12,7 @@ from swarmbus.dispatcher.core.base.results import (
     derive_object_id,
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Problem, reject
-from swarmbus.kit.model.extensions import LEASES_KIND, ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import LEASES_KIND, OPERATIONS_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
@@ -42,7 +42,7 @@ def create_extension(view: StoreView, spec: ExtensionSpec, request_id: str, fres
     """Return the write that creates an extension, or no write if this request already created it."""
     reject(validate_extension_spec(spec))
     name = spec.annotations.name
-    if name.lower() in {*Table, LEASES_KIND}:
+    if name.lower() in {*Table, LEASES_KIND, OPERATIONS_KIND}:
         raise AlreadyExists(f"{name!r} is a built-in object type; choose another name")
     extension_id = ExtensionId(derive_object_id(Table.EXTENSION, request_id, fresh_id))
     return build_idempotent_create(view.extensions.get(extension_id), Extension(id=extension_id, spec=spec))
@@ -60,7 +60,7 @@ def remove_extension(view: StoreView, extension_id: ExtensionId) -> RequestResul
 
 def create_resource(view: StoreView, spec: ResourceSpec, request_id: str, fresh_id: str) -> RequestResult:
     """Return the write that creates a resource, or no write if this request already created it."""
-    _check_not_lease(spec)
+    _check_writable(spec)
     problems = [*validate_resource_spec(spec)]
     extension = find_by_name(view.extensions.values(), spec.kind)
     if spec.kind and extension is None:
@@ -76,7 +76,7 @@ def create_resource(view: StoreView, spec: ResourceSpec, request_id: str, fresh_
 def update_resource(view: StoreView, resource_id: ResourceId, version: int, spec: ResourceSpec) -> RequestResult:
     """Return the write that changes a resource's labels and payload. Any other change is rejected."""
     resource = find_resource(view, resource_id)
-    _check_not_lease(resource.spec)
+    _check_writable(resource.spec)
     check_version(Table.RESOURCE, resource, version)
     problems = [*validate_resource_spec(spec)]
     for path, old, new in (
@@ -93,12 +93,14 @@ def update_resource(view: StoreView, resource_id: ResourceId, version: int, spec
 
 def remove_resource(view: StoreView, resource_id: ResourceId) -> RequestResult:
     resource = find_resource(view, resource_id)
-    _check_not_lease(resource.spec)
+    _check_writable(resource.spec)
     return RequestResult(ops=(build_remove_op(resource),), obj=resource)
 
 
-def _check_not_lease(spec: ResourceSpec) -> None:
-    """Reject a user's write to a stored lease, which could give the lease a second holder."""
+def _check_writable(spec: ResourceSpec) -> None:
+    """Reject a user's write to an operation, or to a stored lease, which could give the lease a second holder."""
+    if spec.kind.lower() == OPERATIONS_KIND:
+        raise FailedPrecondition("only the leader can change an operation: use `swarmctl operation cancel` to stop one")
     if spec.kind.lower() == LEASES_KIND or spec.annotations.name.lower().startswith(f"{LEASES_KIND}:"):
         raise FailedPrecondition(
             "only a service's tasks can change its lease: to empty its record, change the container label "

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.health.nodes import find_node_issues
 from swarmbus.dispatcher.core.health.quorum import find_quorum_issues
 from swarmbus.dispatcher.core.health.root_causes import CHAIN_MAX, link_and_sort_issues
 from swarmbus.dispatcher.core.health.services import find_service_issues
+from swarmbus.dispatcher.core.health.stored_operations import list_operation_issues
 from swarmbus.dispatcher.core.health.volume_issues import find_volume_driver_issues, find_volume_issues
 from swarmbus.kit.messages.issues import Issue, IssuesReply
 from swarmbus.kit.model.ids import NodeId, ServiceId
@@ -42,6 +43,7 @@ def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
         add_unique_issues(find_node_issues(context, node))
     add_unique_issues(find_volume_issues(context, (each for each in context.volume_problems if not each.service)))
     add_unique_issues(find_volume_driver_issues(context))
+    add_unique_issues(list_operation_issues(context))
     add_unique_issues(find_quorum_issues(context))
     add_unique_issues(find_user_issues(context))
     add_unique_issues(find_ca_issues(context))
@@ -63,6 +65,7 @@ def list_object_issues(context: IssueContext, object_id: str) -> tuple[Issue, ..
             found.setdefault(issue.key, issue)
             if issue.caused_by and (suspect := issue.caused_by.split(":")[1]) not in examined:
                 examined.append(suspect)
+    found |= {issue.key: issue for issue in list_operation_issues(context) if issue.object_id == object_id}
     linked = link_and_sort_issues(found, context.state.services)
     keys = {key for issue in linked if issue.object_id == object_id for key in (issue.key, issue.caused_by)}
     return tuple(issue for issue in linked if issue.key in keys)

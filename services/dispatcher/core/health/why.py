@@ -28,6 +28,7 @@ from swarmbus.dispatcher.core.health.ports import (
 )
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.health.services import diagnose_service
+from swarmbus.dispatcher.core.health.stored_operations import describe_active_operations
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.features import load_parts
@@ -93,7 +94,10 @@ def why_stack(context: IssueContext, stack: str) -> Iterator[WhyReply]:
         reply,
         findings=tuple(islice(findings or _restate_issues(reply, own), FINDINGS_MAX)),
         issues=tuple(issue for issue in listed if issue.key in keys),
-        notes=get_stack_history().describe_progress(context.view, stack),
+        notes=(
+            *get_stack_history().describe_progress(context.view, stack),
+            *describe_active_operations(context, stack=stack),
+        ),
     )
 
 
@@ -115,6 +119,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
     if isinstance(obj, Service):
         reply = replace(reply, is_access_change_pending=context.is_access_change_pending(obj.id))
         notes = (
+            *describe_active_operations(context, subject=obj.name),
             *explain_canary(view, obj, context.canaries, now),
             *explain_scaling(view, obj, context.autoscaler, now),
             *explain_limited_ports(context, obj),

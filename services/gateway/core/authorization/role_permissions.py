@@ -32,6 +32,7 @@ from swarmbus.kit.messages import (
     routes,
     secrets_configs,
     sign_ins,
+    stored_operations,
     task_reports,
     volumes,
 )
@@ -85,6 +86,7 @@ _VIEWER_METHODS: tuple[Call[Any, Any] | Feed[Any, Any], ...] = (
     quotas.LIST_QUOTAS,
     quotas.CHECK_QUOTAS,
     registry_logins.LIST_LOGINS,
+    stored_operations.LIST_OPERATIONS,
     logs.SUBSCRIBE,
     routes.STATUS,
     *sign_ins.USER_METHODS,
@@ -116,6 +118,9 @@ _OPERATOR_METHODS: tuple[Call[Any, Any] | Feed[Any, Any], ...] = (
     registry_logins.REMOVE_LOGIN,
     images.RESOLVE,
     images.OPEN_STACK_STORE,
+    stored_operations.START_OPERATION,
+    stored_operations.FOLLOW_OPERATION,
+    stored_operations.CANCEL_OPERATION,
     EXEC_INPUT,
     *_list_feature_methods(UserRole.OPERATOR),
 )
@@ -137,6 +142,7 @@ _ADMIN_METHODS: tuple[Call[Any, Any] | Feed[Any, Any], ...] = (
     identity.UNLOCK_KEY,
     quotas.SET_QUOTA,
     quotas.REMOVE_QUOTA,
+    stored_operations.REPORT_OPERATION,
     *_list_feature_methods(UserRole.ADMIN),
 )
 MINIMUM_ROLE = {
@@ -145,7 +151,9 @@ MINIMUM_ROLE = {
     **{method.name: UserRole.ADMIN for method in _ADMIN_METHODS},
 }
 CHECKED_BY_LEADER = frozenset(
-    method.name for method in (EXEC, *sign_ins.USER_METHODS, *_OPERATOR_METHODS) if method is not idempotency.OUTCOME
+    method.name
+    for method in (EXEC, stored_operations.LIST_OPERATIONS, *sign_ins.USER_METHODS, *_OPERATOR_METHODS)
+    if method is not idempotency.OUTCOME
 )
 """The methods for which a role isn't sufficient, because the leader must judge the request."""
 NOT_FOR_USERS = frozenset({"control.leave", metrics_history.WATCH_HISTORY.name, sign_ins.RECORD_USE.name})

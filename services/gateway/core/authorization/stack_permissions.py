@@ -43,6 +43,7 @@ from swarmbus.kit.messages import (
     routes,
     secrets_configs,
     sign_ins,
+    stored_operations,
     task_reports,
     volumes,
 )
@@ -449,6 +450,12 @@ RULES: dict[str, StackAccessRule | None] = {
     registry_logins.CHECK_LOGIN.name: _OPEN,
     registry_logins.SET_LOGIN.name: _OWN_LOGIN,
     registry_logins.REMOVE_LOGIN.name: _OWN_LOGIN,
+    # Rules for stored operations, whose stacks only the leader knows.
+    stored_operations.START_OPERATION.name: _OPEN,
+    stored_operations.FOLLOW_OPERATION.name: _OPEN,
+    stored_operations.LIST_OPERATIONS.name: _OPEN,
+    stored_operations.CANCEL_OPERATION.name: _OPEN,
+    stored_operations.REPORT_OPERATION.name: None,
     # Rules for all other methods.
     images.RESOLVE.name: _OPEN,
     images.OPEN_STACK_STORE.name: _OPEN,

@@ -36,6 +36,8 @@ class NodeCapability(StrEnum):
     """The node blocks direct connections to the ports of its tasks."""
     RESTORE_TESTS = "RestoreTest/original"
     """The agent reads ``ORIGINAL_TASK``."""
+    STORED_OPERATIONS = "Dispatcher/operations"
+    """As the leader, the node continues stored operations."""
     TASK_OPTIONS = "Gateway/task-options"
     """The gateway supports ``Route.task_options``."""
     PRIVILEGED = "Isolation/privileged"

@@ -1,0 +1,171 @@
+"""Runs stored work, such as releases and operations, while this manager is the leader.
+
+The work runs as a client of the control socket, in the name of its user. So the gateway and the leader judge each of its
+requests with that user's current permissions. A new leader continues the work from its stored record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from swarmbus.dispatcher.shell.controller_part import Controller
+from swarmbus.dispatcher.shell.requests import RequestProcessor
+from swarmbus.kit.errors import Internal, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.objects import Resource, Service
+from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.kit.state.transaction import Op
+from swarmbus.kit.store.replica import ChangeBatch
+
+if TYPE_CHECKING:
+    from swarmbus.operations.context import Context, ProgressReporter
+
+EventT = TypeVar("EventT")
+
+RETRY_S: Final = 1.0
+FOLLOW_S: Final = 2.0
+EVENTS_MAX: Final = 5000
+"""The number of events that a log retains for a slow client."""
+EVENTS_PER_REPLY_MAX: Final = 50
+EVENTS_RETAINED_S: Final = 60.0
+
+
+class EventLog(Generic[EventT]):
+    """Collects the output of running work for the client that follows it."""
+
+    def __init__(self, run_id: str) -> None:
+        self._run_id = run_id
+        self._events: deque[tuple[int, EventT]] = deque(maxlen=EVENTS_MAX)
+        self._count = 0
+        self.changed = ChangeNotifier()
+
+    def add(self, event: EventT, replaces: Callable[[EventT], bool] = lambda _: False) -> None:
+        """Append an event. It takes the position of the last event if ``replaces`` is true for that event."""
+        if self._events and replaces(self._events[-1][1]):
+            self._events.pop()
+        self._count += 1
+        self._events.append((self._count, event))
+        self.changed.notify_all()
+
+    def read(self, cursor: str) -> tuple[str, tuple[EventT, ...]]:
+        """Return the next cursor, and the events that follow ``cursor``."""
+        run_id, _, seen = cursor.partition(":")
+        last = int(seen) if run_id == self._run_id and seen.isdecimal() and len(seen) < 20 else 0
+        found = [each for each in self._events if each[0] > last][:EVENTS_PER_REPLY_MAX]
+        return f"{self._run_id}:{found[-1][0] if found else last}", tuple(event for _, event in found)
+
+
+class LeaderRunner(Controller, ABC, Generic[EventT]):
+    """Keeps one asyncio task and one event log for each active record."""
+
+    def __init__(self, noun: str, requests: RequestProcessor, control_socket: str) -> None:
+        self._noun = noun
+        self._requests = requests
+        self._state = requests.state
+        self._control_socket = control_socket
+        self._log = Log(f"{noun}s")
+        self._changed = asyncio.Event()
+        self._logs: dict[ResourceId, EventLog[EventT]] = {}
+
+    @abstractmethod
+    async def _select_active(self, running: Collection[ResourceId]) -> Sequence[ResourceId]:
+        """Return the records that must run now, in the order in which to start them."""
+
+    @abstractmethod
+    async def _run(self, resource: Resource) -> None:
+        """Run a record until it is no longer active."""
+
+    async def _remove_unused(self) -> bool:
+        """Remove expired records, and return whether to try again soon."""
+        return False
+
+    def on_store_changes(self, batch: ChangeBatch) -> None:
+        for event in batch.events:
+            if isinstance(event.object, Resource) or (event.new is None and isinstance(event.object, Service)):
+                self._changed.set()
+
+    async def run_as_leader(self) -> None:
+        running: dict[ResourceId, asyncio.Task[None]] = {}
+        try:
+            async with TaskOwner(f"{self._noun}s") as owner:
+                while True:
+                    self._changed.clear()
+                    has_more = True
+                    with suppress(SwarmError):
+                        await self._reconcile(running, owner)
+                        has_more = await self._remove_unused()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(RETRY_S if has_more else None):
+                            await self._changed.wait()
+        finally:
+            self._logs.clear()
+
+    async def _reconcile(self, running: dict[ResourceId, asyncio.Task[None]], owner: TaskOwner) -> None:
+        active = await self._select_active(running)
+        for record_id in sorted(running.keys() - active):
+            running.pop(record_id).cancel()
+            self._get_log(record_id).changed.notify_all()
+            asyncio.get_running_loop().call_later(EVENTS_RETAINED_S, self._logs.pop, record_id, None)
+        for record_id in active:
+            if record_id not in running:
+                running[record_id] = owner.spawn(record_id, self._run(self._state.resources[record_id]))
+
+    def _check_can_run(self) -> None:
+        """Raise Unimplemented if the command must run the work itself."""
+        leader = self._requests.leader
+        if leader.raft is not None and any(each.is_outdated for each in leader.raft.members):
+            raise Unimplemented(f"a manager runs an earlier version, which could not continue the {self._noun}")
+        if leader.safe_mode() is not None:
+            raise Unimplemented(f"the leader is in safe mode, and runs no {self._noun}s")
+
+    def _get_log(self, record_id: ResourceId) -> EventLog[EventT]:
+        if record_id not in self._logs:
+            self._logs[record_id] = EventLog(self._requests.runtime.ids.new("run"))
+        return self._logs[record_id]
+
+    async def _read_events(
+        self, record_id: ResourceId, cursor: str, remaining_s: float | None, *, is_active: bool
+    ) -> tuple[str, tuple[EventT, ...]]:
+        """Like ``EventLog.read``, but wait briefly if active work has no new events."""
+        log = self._get_log(record_id) if is_active else self._logs.get(record_id)
+        if log is None:
+            return "", ()
+        if is_active and not log.read(cursor)[1]:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(FOLLOW_S, (remaining_s or FOLLOW_S) / 2)):
+                    await log.changed.wait()
+        return log.read(cursor)
+
+    @asynccontextmanager
+    async def _connect(self, user_key: bytes, output: ProgressReporter) -> AsyncIterator[Context]:
+        """Make the current task a client with a user's permissions. An empty key has those of the control socket."""
+        # Most managers never run such work, so they don't load the client.
+        from swarmbus.client.client import Client  # noqa: PLC0415
+        from swarmbus.client.connection import IN_NAME_OF, RUNS_ON_LEADER  # noqa: PLC0415
+        from swarmbus.operations.context import Context  # noqa: PLC0415
+
+        runtime = self._requests.runtime
+        IN_NAME_OF.set(user_key)
+        RUNS_ON_LEADER.set(True)
+        async with Client(self._control_socket, bus=runtime.bus, clock=runtime.clock, ids=runtime.ids) as client:
+            yield Context(client, output, runtime.clock)
+
+    async def _commit(self, build_writes: Callable[[], Sequence[Op]]) -> None:
+        """Store writes that are based on the current state. Raises Unavailable if this manager isn't the leader."""
+        await self._requests.readable(stale=False)
+        if not await self._requests.commit(build_writes(), f"{self._noun}s"):
+            raise Unavailable(f"the {self._noun} was changed concurrently")
+
+    def _to_swarm_error(self, error: Exception, name: str) -> SwarmError:
+        """Return the error to store. A bug is only logged, because it would otherwise stop every leader in turn."""
+        if isinstance(error, SwarmError):
+            return error
+        self._log.crash("stored work crashed", error, record=name)
+        return Internal(f"the {self._noun} crashed: see the leader's log")
