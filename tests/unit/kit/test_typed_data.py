@@ -49,6 +49,7 @@ STORED = [
             "Image/runtimes",
             "Firewall/task-ports",
             "RestoreTest/original",
+            "Dispatcher/operations",
             "Gateway/task-options",
             "Isolation/privileged",
             "Isolation/secret-variables",
