@@ -230,7 +230,7 @@ class VolumeCopyController:
 
         Returns the directory itself if the file system doesn't support clones.
         """
-        top = source_dir.with_name(f".copy-{self._id}")
+        top = source_dir.with_name(f"{volume_copies.CLONE_PREFIX}{self._id}")
         await _remove_directory(top)
         try:
             top.mkdir(mode=0o700)

@@ -50,9 +50,30 @@ IS_ARCHIVE: Final = "SWARMBUS_BACKUP_IS_ARCHIVE"
 Every write to an archive changes a file's modification time, so the job doesn't read the other files again. Database
 files in an archive are backups, so they don't make a snapshot inconsistent.
 """
+KEEP_CURRENT: Final = "SWARMBUS_BACKUP_KEEP_CURRENT"
+"""The environment variable with the Unix time of a request that the next backup closes all other branches."""
+RESTORED_PATHS: Final = "SWARMBUS_RESTORE_PATHS"
+"""The environment variable that limits a restore to glob patterns, one on each line, relative to the volume's root.
+
+Earlier releases restore the whole snapshot.
+"""
+JOB_TAG_PREFIX: Final = "swarmbus-job-"
+SERIES_TAG_PREFIX: Final = "swarmbus-database-volume="
+"""Tag prefix that names a snapshot's volume in a repository that several volumes share, as those of a database do."""
+CONSISTENT: Final = "swarmbus-consistent"
+"""Tag of a snapshot in which every database was at rest or has a consistent copy."""
+INCONSISTENT: Final = "swarmbus-inconsistent"
+"""Tag of a snapshot with a running database that has no consistent copy.
+
+A snapshot has neither tag if it is from an earlier release, or if the repository was locked.
+"""
+STARTED_TAG_PREFIX: Final = "swarmbus-started-"
+"""Tag prefix of a snapshot. The Unix time follows at which the backup, including its ``before`` hook, started."""
 RESTIC_RUNTIME: Final = "restic"
 """The name of the runtime with ``bin/restic``. A task without that runtime uses the restic of its node."""
 LIST_SNAPSHOTS: Final = ("swarmctl", "volume", "list-snapshots")
+PROBE: Final = ("swarmctl", "volume", "probe")
+READ_SNAPSHOT_FILE: Final = ("swarmctl", "volume", "read-file")
 UNREACHABLE_EXIT_CODE: Final = 5
 """Exit code of a backup that couldn't open its repository or lost the connection to it."""
 RESTORE_TEST_LABEL: Final = "swarmbus.drilled"
@@ -67,4 +88,16 @@ def format_consistency_remedy(volume: str) -> Remedy:
         swarmctl("volume backup", volume, "--stop", "--before", "", "--after", ""),
         ", and set the same in x-backup if a stack file has the job. To avoid the downtime, use a hook from "
         "docs/guides/backup-restore.md instead",
+    )
+
+
+def format_branch_remedy(volume: str, snapshot_id: str) -> Remedy:
+    """Return the remedy for another open branch, whose head is ``snapshot_id``."""
+    return suggest(
+        "the volume was rolled back, emptied, or replaced, or a copy of it also runs this job: stop any such copy. "
+        "To get the other data, run ",
+        swarmctl("volume restore", volume, "--at", snapshot_id, "--as", f"{volume.rpartition('/')[2]}-{snapshot_id}"),
+        ". To continue with the current data, run ",
+        swarmctl("volume backup", volume, "--keep-current"),
+        ", which deletes nothing",
     )

@@ -38,7 +38,7 @@ from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
 from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import snapshot_selection
-from swarmbus.features.volume_backups.programs.restic import Snapshot
+from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore

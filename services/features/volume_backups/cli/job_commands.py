@@ -24,7 +24,7 @@ def _add_save_arguments(parser: CommandParser) -> None:
     _add_repository_arguments(parser)
     for kind in _KINDS:
         parser.add_argument(
-            f"--keep-{kind}", metavar="N", help=f"retention policy, passed to `restic forget --keep-{kind}`"
+            f"--keep-{kind}", metavar="N", help=f"retention policy, as for `restic forget --keep-{kind}`"
         )
 
 
@@ -81,6 +81,28 @@ async def _print_snapshots(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_line(msgspec.json.encode(repository.list_complete_snapshots()).decode())
 
 
+async def _probe_destination(_: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for this subcommand
+
+    with TemporaryDirectory() as cache:
+        environment = {**os.environ, CACHE: cache}
+        restic.ResticRepository(flags.volume, flags.where, flags.port, environment, restic.PROBE_STALL_S).probe()
+
+
+def _add_read_file_arguments(parser: CommandParser) -> None:
+    parser.add_argument("snapshot", metavar="SNAPSHOT", help="ID of the snapshot")
+    parser.add_argument("path", metavar="PATH", help="path of a text file, relative to the volume's root")
+    _add_repository_arguments(parser)
+
+
+async def _print_snapshot_file(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.volume_backups.programs import restic, restoring  # noqa: PLC0415
+
+    with TemporaryDirectory() as cache:
+        repository = restic.ResticRepository(flags.volume, flags.where, flags.port, {**os.environ, CACHE: cache})
+        context.output.print_line(restoring.read_snapshot_file(repository, flags.snapshot, flags.path))
+
+
 def _add_repository_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
     parser.add_argument("where", metavar="LOCATION", help="location of the backups")
@@ -110,6 +132,8 @@ COMMANDS = tuple(
         ("save", "back up a volume", _add_save_arguments, _save_volume_backup),
         ("fill", "fill a volume from its backup", _add_restore_arguments, _restore_volume_from_backup),
         ("list-snapshots", "print a repository's backups as JSON", _add_repository_arguments, _print_snapshots),
+        ("probe", "verify that a destination accepts backups", _add_repository_arguments, _probe_destination),
+        ("read-file", "print a file of a snapshot", _add_read_file_arguments, _print_snapshot_file),
         ("store", "store other nodes' backups", _add_backup_store_arguments, _serve_backup_store),
     )
 )

@@ -17,14 +17,14 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.local_volumes import format_size_or_dash
 from swarmbus.features.volume_backups.cli import job_commands
 from swarmbus.features.volume_backups.core.snapshot_selection import AT_HELP
-from swarmbus.features.volume_backups.records import format_consistency_remedy
+from swarmbus.features.volume_backups.records import format_branch_remedy, format_consistency_remedy
 from swarmbus.features.volume_backups.spec.destinations import HINT
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import JobStatus
 from swarmbus.kit.model.specs import ReplicatedJob
-from swarmbus.kit.model.status.legacy_text import reports_inconsistency
+from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot, reports_inconsistency
 from swarmbus.kit.model.syntax.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.spec.error_collector import ErrorCollector
 
@@ -70,6 +70,9 @@ def _add_backup_arguments(parser: CommandParser) -> None:
         "for the secret 'nas'",
     )
     add_repeatable_flag(parser, "--secret-rm", metavar="NAME", help="remove a credential variable from the backup job")
+    add_boolean_flag(
+        parser, "--keep-current", help="if the backups have several branches, continue with the volume's current data"
+    )
     add_boolean_flag(parser, "-d", "--detach", help="do not wait for the first backup")
     parser.declare_clearable("--before", "--after")
 
@@ -97,7 +100,7 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
         if is_both:
             reading.add_error(name, f"conflicts with {name.replace('no-', '')}", hint="use only one of them")
     reading.raise_if_errors()
-    result = await run_backup(context, flags.volume, options, detach=flags.detach)
+    result = await run_backup(context, flags.volume, options, detach=flags.detach, keep_current=flags.keep_current)
     saved, mode = result.snapshot, result.job.spec.mode
     if saved is None:
         context.output.print_line(result.job.name)
@@ -108,6 +111,8 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr(f"warning: {result.warning}")
     if reports_inconsistency(result.warning):
         context.output.print_to_stderr(f"  hint: {format_consistency_remedy(flags.volume)}")
+    if other := parse_conflicting_snapshot(result.warning):
+        context.output.print_to_stderr(f"  hint: {format_branch_remedy(flags.volume, other)}")
     if isinstance(mode, ReplicatedJob) and mode.schedule is None:
         context.output.print_to_stderr("this was a one-time backup: use --schedule '0 3 * * *' to back up every night")
 

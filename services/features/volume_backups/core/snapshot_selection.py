@@ -55,8 +55,8 @@ _UNIT_S: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week":
 class SnapshotSelector(Value, frozen=True, kw_only=True):
     """Describes the snapshots that a restore request accepts: the one with ``id``, and any in a time range.
 
-    The newest matching snapshot is restored. The time range covers backups that the cluster has no record of, for
-    example because the cluster's own state was restored from a backup.
+    With a time range, the snapshot must be the head of the only branch that was open at its end. The range covers
+    backups that the cluster has no record of, for example because the cluster's own state was restored from a backup.
     """
 
     id: str = ""
@@ -117,7 +117,8 @@ def build_snapshot_selector(
         return SnapshotSelector(until=until)
     if by_id is None:
         raise InvalidArgument.at("--at", "must be a time or a snapshot ID", text, _HINT)
-    if is_whole_list and not named:
+    # Messages about branches have longer IDs, because the cluster may have no record of those snapshots.
+    if is_whole_list and not named and len(text) <= _SHORT_ID:
         raise _no_matching_backup_error(f"volume {volume} has no snapshot with the ID {text!r}", volume)
     return SnapshotSelector(id=named[0], until=0.0) if named and len(text) < _SHORT_ID else by_id
 

@@ -31,6 +31,7 @@ from swarmbus.features.volume_backups.records import (
     DUMP_COMMAND,
     RESTORE_TEST_LABEL,
     UNREACHABLE_EXIT_CODE,
+    format_branch_remedy,
     format_consistency_remedy,
 )
 from swarmbus.features.volume_backups.system_tasks import Backup
@@ -50,7 +51,11 @@ from swarmbus.kit.messages.volumes import (
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import parse_restore_test_failure, reports_inconsistency
+from swarmbus.kit.model.status.legacy_text import (
+    parse_conflicting_snapshot,
+    parse_restore_test_failure,
+    reports_inconsistency,
+)
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
@@ -157,6 +162,12 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         description = f"the last backup of {name} failed: {last.error or f'its task is {last.state.name.lower()}'}"
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED
         return build_problem(state, description, rerun, failures[-1].status.applied_at)
+    # A run that uploaded nothing hasn't seen the repository.
+    uploaded = next((each.status for each in attempts if each.status.saved), None)
+    if uploaded is not None and (other := parse_conflicting_snapshot(uploaded.error)):
+        description = f"the last backup of {name} succeeded, but {uploaded.error}"
+        state = BACKUP_INCONSISTENT if reports_inconsistency(uploaded.error) else BACKUP_WARNING
+        return build_problem(state, description, format_branch_remedy(ref, other), uploaded.applied_at)
     if attempts and reports_inconsistency(attempts[0].status.error):
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         since = attempts[0].status.applied_at

@@ -16,7 +16,8 @@ Invariants:
 - Only accepted snapshots are treated as backups (``Repository.snapshots``). Snapshots from releases that don't use
   ``PENDING`` are treated as accepted.
 - After an integrity check finds damage, every run fails and deletes no backups until a check of all data passes.
-- If the job sets ``RETENTION_TAG``, the retention policy deletes only the job's own snapshots.
+- The retention policy deletes only snapshots of the volume's branch (``core/branches.py``). If the job sets
+  ``RETENTION_TAG``, it deletes only the job's own.
 - A snapshot with the files of a running database succeeds with a warning, unless the job's hook has just written a
   consistent copy of that database (``database_files.py``).
 - A repository is never created at a destination where one existed before.
@@ -24,9 +25,12 @@ Invariants:
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
+import secrets
 import shlex
+import socket
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -39,22 +43,39 @@ import msgspec
 from msgspec import Struct
 
 from swarmbus.features.volume_backups import records
+from swarmbus.features.volume_backups.core.branches import (
+    TOKEN_LENGTH,
+    Bookmark,
+    Lineage,
+    Snapshot,
+    find_tag_value,
+    group_branches,
+    list_open_branches,
+    plan_backup,
+)
+from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
+from swarmbus.features.volume_backups.programs.bookmarks import BookmarkStore
 from swarmbus.features.volume_backups.programs.database_files import describe_databases, find_databases
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess, parse_json_line
 from swarmbus.features.volume_backups.programs.restic_rest_server import USERNAME
 from swarmbus.features.volume_backups.programs.unreadable_files import list_unreadable_files
+from swarmbus.features.volume_backups.programs.upload_plans import plan_upload
+from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.features.volume_backups.spec.destinations import (
+    BUCKET_HINT,
     Destination,
     NodeDestination,
+    S3Destination,
     SftpDestination,
     format_restic_repository,
     parse_destination,
+    read_as_bucket,
 )
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.legacy_text import format_inconsistency
+from swarmbus.kit.model.status.legacy_text import format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
-from swarmbus.kit.model.syntax.time_format import format_size
+from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -66,19 +87,12 @@ CHECK_SAMPLE_SIZE: Final = "5%"
 """Fraction of the stored data that the weekly integrity check reads."""
 STALL_S: Final = 30.0
 """How long to wait for a repository to respond when opening it, and while a service is stopped for the backup."""
+PROBE_STALL_S: Final = 10.0
+"""Replaces ``STALL_S`` while a user waits for the test of a destination."""
 LONG_STALL_FACTOR: Final = 10
 """Multiplies ``STALL_S`` for operations that aren't urgent, so that they survive a short outage."""
 PENDING: Final = "swarmbus-pending"
 """Tag of a snapshot that hasn't been accepted as complete."""
-CONSISTENT: Final = "swarmbus-consistent"
-"""Tag of a snapshot in which every database was at rest or has a consistent copy."""
-INCONSISTENT: Final = "swarmbus-inconsistent"
-"""Tag of a snapshot with a running database that has no consistent copy.
-
-A snapshot has neither tag if it is from an earlier release, or if the repository was locked.
-"""
-_STARTED: Final = "swarmbus-started-"
-"""Tag prefix of a snapshot. The Unix time follows at which the backup, including its ``before`` hook, started."""
 UNREAD_LISTED_MAX: Final = 3
 _COMPLETE: Final = "swarmbus-complete-"
 """Tag prefix of a marker snapshot that records a pending snapshot as complete. The pending snapshot's ID follows it."""
@@ -86,29 +100,18 @@ _DAMAGED: Final = "swarmbus-damaged"
 """Tag of a marker snapshot that records a failed integrity check."""
 _MARKER_TIME: Final = "2000-01-01 00:00:00"
 """Marker snapshots get this old timestamp so that ``restic restore latest`` doesn't select them."""
+_EXPIRED_SHARE: Final = 0.05
+"""To save requests, a frequent job deletes expired snapshots only once they are this share of all snapshots."""
+_ABANDONED_S: Final = 7 * 86400.0
+"""The age at which the pending snapshot of another writer is deleted."""
+_REQUEST_LIFETIME_S: Final = 86400.0
+"""How long ``KEEP_CURRENT`` waits for a backup that succeeds."""
+_REQUEST_TAG: Final = "swarmbus-kept-"
+"""Tag prefix of a snapshot. The value of ``KEEP_CURRENT`` follows, so that the request applies only once."""
 _INCOMPLETE_CODE: Final = 3
+_LIST: Final = ("snapshots", "--json", "-q")
 _READ_ALL: Final = "--read-data"
 _SKIPPED_SNAPSHOT: Final = re.compile(r"could not load snapshot|Ignoring ")
-
-
-class Snapshot(Struct, frozen=True):
-    """A snapshot as restic lists it."""
-
-    id: str
-    time: str
-    hostname: str = ""
-    tags: tuple[str, ...] | None = None
-    original: str | None = None
-    """The snapshot's ID before its tags were changed. restic assigns a new ID when tags change."""
-
-    @property
-    def created_at(self) -> float:
-        return datetime.fromisoformat(self.time).timestamp()
-
-    @property
-    def started_at(self) -> float | None:
-        """The time before which a consistent copy is a leftover, or None for a snapshot of an earlier release."""
-        return next((float(tag.removeprefix(_STARTED)) for tag in self.tags or () if tag.startswith(_STARTED)), None)
 
 
 class _SnapshotListing(Struct, frozen=True):
@@ -146,9 +149,10 @@ class ResticRepository:
         server.
         """
         self.name = name
-        self.own_tag = ("--tag", environment[records.RETENTION_TAG]) if records.RETENTION_TAG in environment else ()
-        """restic flags that tag a new snapshot as belonging to this job, or limit a command to this job's snapshots."""
-        self._extra_tags = ("--tag", environment[records.EXTRA_TAGS]) if records.EXTRA_TAGS in environment else ()
+        self.own_tag = environment.get(records.RETENTION_TAG, "")
+        self._extra_tags = environment.get(records.EXTRA_TAGS, "").split(",")
+        self.series = find_tag_value(self._extra_tags, records.SERIES_TAG_PREFIX)
+        self.destination_id = hashlib.sha256(f"{where}/{name}".encode()).hexdigest()[:TOKEN_LENGTH]
         self.is_archive = records.IS_ARCHIVE in environment
         runtime = environment.get(f"SWARMBUS_RUNTIME_{records.RESTIC_RUNTIME.upper()}")
         self._restic = f"{runtime}/bin/restic" if runtime else "restic"
@@ -169,11 +173,16 @@ class ResticRepository:
             self._environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{runtime}/bin"
             if not any(any(Path(each).glob("*")) for each in _CERTIFICATE_DIRECTORIES):
                 self._environment.setdefault("SSL_CERT_FILE", f"{runtime}/ssl/cacert.pem")
-        self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
         self._seen = self._cache / f"{name}.repository"
         """A local file that stores the destination at which the repository was last opened, to detect a missing
         repository.
         """
+        self.was_opened = self._seen.exists() and self._seen.read_text() == where
+        """Whether an earlier command on this node has opened the repository."""
+        self._bucket_marker = self._cache / f"{self.destination_id}.bucket"
+        self._is_bucket = False
+        self._hint = ""
+        self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
         self._check_record = self._cache / f"{name}.check"
         self._marker_host = f"{name}:markers"
         self._stall_s = stall_s
@@ -184,7 +193,26 @@ class ResticRepository:
             return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self.name}/"
         if isinstance(destination, SftpDestination):
             self._options = ("-o", f"sftp.command={self._build_ssh_command(destination)}")
+        else:
+            destination = self._resolve_s3(destination)
         return format_restic_repository(destination, self.name)
+
+    def _resolve_s3(self, destination: S3Destination) -> S3Destination:
+        """Decide whether ``s3://NAME/PATH`` names a host or a bucket. A host of that name takes precedence.
+
+        The decision is final once the repository was opened, so that a DNS failure can't redirect a backup.
+        """
+        bucket = read_as_bucket(self._where, self._environment)
+        host = destination.server.partition("://")[2]
+        if self.was_opened:
+            self._is_bucket = self._bucket_marker.exists()
+        else:
+            self._is_bucket = bucket is not None and not _is_known_host(host)
+            self._hint = "" if self._is_bucket or ":" in host else f"; {BUCKET_HINT}"
+        return bucket if bucket is not None and self._is_bucket else destination
+
+    def open_bookmarks(self, directory: Path) -> BookmarkStore:
+        return BookmarkStore(directory, self._cache)
 
     def _build_ssh_command(self, destination: SftpDestination) -> str:
         """Return the ssh command for an SFTP server.
@@ -232,8 +260,15 @@ class ResticRepository:
                 return False
             return not self._run_with_timeout(limit_s, "cat", "config", "--no-lock", "-q").code
 
-        process = ResticProcess((self._restic, *self._options, *arguments), self._environment, directory)
-        process.wait(limit_s, may_continue)
+        def run_once() -> ResticProcess:
+            process = ResticProcess((self._restic, *self._options, *arguments), self._environment, directory)
+            process.wait(limit_s, may_continue)
+            return process
+
+        process = run_once()
+        if process.code and process.is_repository_locked:
+            self._run_with_timeout(self._stall_s, "unlock", "-q")  # `restic unlock` removes only stale locks.
+            return run_once()
         return process
 
     def _run_with_timeout(self, limit_s: float, *arguments: str) -> ResticProcess:
@@ -251,11 +286,12 @@ class ResticRepository:
             return Unavailable(f"cannot reach {self._where}: {cause}")
         return FailedPrecondition(f"restic {command} failed: {cause}")
 
-    def open(self) -> None:
-        """Open the repository, and create it if there has never been one; raises a SwarmError."""
-        process = self._run_with_timeout(self._stall_s, "unlock", "-q")  # `restic unlock` removes only stale locks.
+    def open(self) -> _SnapshotListing:
+        """Return the snapshots, and create the repository if there has never been one; raises a SwarmError."""
+        process = self._run_until_exit_or_stall(*_LIST, "--no-lock", is_urgent=True)
+        listing = _SnapshotListing([], [], [], is_partial=False)
         if process.code and process.is_repository_missing:
-            if self._seen.exists() and self._seen.read_text() == self._where:
+            if self.was_opened:
                 raise Unavailable(
                     f"the repository of {self.name} is missing from {self._where}: check that its disk is mounted, or"
                     f" remove {self._seen} on the volume's node to start a new repository"
@@ -265,18 +301,46 @@ class ResticRepository:
                 raise self._classify_failure("init", process)
             print(f"created a new repository for {self.name}", flush=True)
         elif process.code:
-            raise Unavailable(f"cannot open the repository at {self._where}: {process.summarize_errors()}")
-        write_atomic(self._seen, self._where.encode())
+            raise self._explain_failure_to_open(process)
+        else:
+            listing = self._parse_listing(process)
+        if not self.was_opened:
+            if self._is_bucket:
+                write_atomic(self._bucket_marker, b"")
+            else:
+                self._bucket_marker.unlink(missing_ok=True)
+            write_atomic(self._seen, self._where.encode())
+        return listing
+
+    def _explain_failure_to_open(self, process: ResticProcess) -> Unavailable:
+        hint = self._hint if process.is_repository_unreachable else ""
+        return Unavailable(f"cannot open the repository at {self._where}: {process.summarize_errors()}{hint}")
+
+    def probe(self) -> None:
+        """Verify that the repository is reachable, writable, and not locked; raises a SwarmError."""
+        # Unlike a listing, this takes little time in a repository of any size.
+        process = self._run_with_timeout(self._stall_s, "unlock", "-q")
+        if process.code and not process.is_repository_missing:
+            raise self._explain_failure_to_open(process)
+        self.open()
+        self.list_all_snapshots()  # This listing writes a lock file.
+
+    def is_snapshot_empty(self, snapshot: Snapshot) -> bool:
+        statistics = parse_json_line(self.run("stats", "--json", "-q", snapshot.id))
+        return statistics.get("total_file_count") == 1  # restic counts the volume's directory.
 
     def list_complete_snapshots(self) -> list[Snapshot]:
         """Return the snapshots that were accepted as complete backups, oldest first; raises a SwarmError."""
         return self.list_all_snapshots().backups
 
-    def list_all_snapshots(self) -> _SnapshotListing:
+    def list_all_snapshots(self, *flags: str) -> _SnapshotListing:
         """Return every snapshot of the volume, including incomplete snapshots and markers; raises a SwarmError."""
-        process = self._run_until_exit_or_stall("snapshots", "--json", "-q", is_urgent=True)
+        process = self._run_until_exit_or_stall(*_LIST, *flags, is_urgent=True)
         if process.code:
             raise self._classify_failure("snapshots", process)
+        return self._parse_listing(process)
+
+    def _parse_listing(self, process: ResticProcess) -> _SnapshotListing:
         listed = msgspec.json.decode("".join(process.output), type=list[Snapshot] | None) or []
         own = sorted((each for each in listed if each.hostname == self.name), key=lambda each: each.created_at)
         markers = [(each.tags[0], each) for each in listed if each.hostname == self._marker_host and each.tags]
@@ -292,15 +356,23 @@ class ResticRepository:
         )
 
     def back_up(
-        self, directory: Path, *, is_quiesced: bool, hook_started_at: float = 0.0
+        self,
+        directory: Path,
+        *,
+        is_quiesced: bool,
+        hook_started_at: float = 0.0,
+        tags: Sequence[str] = (),
+        parent: str = "",
     ) -> tuple[SavedVolume, list[str]]:
         """Store a snapshot tagged as pending, and return it with the files that couldn't be read; raises a SwarmError."""
         # Use --force to reread every file in two cases. If writers are still running, a memory-mapped file can change
         # without a new modification time. If the last check found damage, the previous snapshot isn't a reliable base.
-        force = () if (is_quiesced or self.is_archive) and self.read_last_integrity_check().passed else ("--force",)
+        is_incremental = (is_quiesced or self.is_archive) and self.read_last_integrity_check().passed
+        base = ("--parent", parent) if parent and is_incremental else ("--force",)
         started_at, inode = SystemClock().wall(), directory.stat().st_ino
-        tags = ("--tag", PENDING, "--tag", f"{_STARTED}{hook_started_at or started_at}", *self.own_tag)
-        arguments = ("backup", "--json", *force, "--host", self.name, *tags, *self._extra_tags)
+        started = f"{records.STARTED_TAG_PREFIX}{hook_started_at or started_at}"
+        joined = ",".join(filter(None, (PENDING, started, self.own_tag, *self._extra_tags, *tags)))
+        arguments = ("backup", "--json", *base, "--host", self.name, "--tag", joined)
         process = self._run_until_exit_or_stall(
             *arguments, "--", directory.name, directory=directory.parent, is_urgent=is_quiesced
         )
@@ -322,7 +394,7 @@ class ResticRepository:
         """Accept a pending snapshot as a complete backup, and return it with the updated listing; raises a SwarmError."""
         # restic exits with code 0 even if it fails to remove the tag, so list the snapshots to verify the result.
         self._run_until_exit_or_stall("tag", "-q", "--remove", PENDING, "--add", tag, pending_id)
-        listing = self.list_all_snapshots()
+        listing = self.list_all_snapshots("--no-lock")
         accepted = _find_snapshot_by_id_prefix(listing.backups, pending_id)
         if accepted is None and (pending := _find_snapshot_by_id_prefix(listing.leftovers, pending_id)) is not None:
             self._add_marker_snapshot(_COMPLETE + pending.id)
@@ -382,24 +454,33 @@ class ResticRepository:
 def check_repository_usable(repository: ResticRepository) -> None:
     """Verify that the repository is reachable, writable, and not locked; raises a SwarmError."""
     with _report_errors_to_agent():
-        repository.open()
-        repository.list_complete_snapshots()  # Listing snapshots writes a lock file, which verifies that the repository is writable.
+        repository.probe()
 
 
 def back_up_volume(
     repository: ResticRepository, directory: Path, keep: Sequence[str], now: float, *, is_quiesced: bool
-) -> SavedVolume:
+) -> SavedVolume | None:
     """Back up a volume, and record the repository's backups for the agent; raises a SwarmError.
 
-    If ``is_quiesced``, the tasks that write to the volume are stopped until it has been read.
+    If ``is_quiesced``, the tasks that write to the volume are stopped until it has been read. Returns None if the
+    volume's feature skips the upload.
     """
     with suppress(FileNotFoundError):
         print(_task_file_path(volume_copies.HOOK_OUTPUT_FILE).read_text(), end="", flush=True)
     with _report_errors_to_agent():
-        repository.open()
+        plan = plan_upload(directory, os.environ)
+        if plan.skip_reason:
+            print(f"nothing was uploaded: {plan.skip_reason}", flush=True)
+            return None
+        earlier = [each for each in repository.open().backups if each.series == repository.series]
+        bookmarks = repository.open_bookmarks(directory).read()
+        lineage, tags = _record_lineage(repository, directory, earlier, bookmarks, now)
+        parent = next((each.id for each in earlier if each.lineage.token == lineage.previous), "")
         hook_marker = _task_file_path(volume_copies.HOOK_STARTED_FILE)
         hook_started_at = hook_marker.stat().st_mtime if hook_marker.exists() else 0.0
-        pending, unread = repository.back_up(directory, is_quiesced=is_quiesced, hook_started_at=hook_started_at)
+        pending, unread = repository.back_up(
+            directory, is_quiesced=is_quiesced, hook_started_at=hook_started_at, tags=(*tags, *plan.tags), parent=parent
+        )
         _task_file_path(volume_copies.READ_FILE).touch()
         if unread:
             # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and the next successful run
@@ -417,11 +498,63 @@ def back_up_volume(
             f"snapshot {saved_volume.id}: {format_size(saved_volume.size_bytes)}, of which {format_size(saved_volume.stored_bytes)} are new",
             flush=True,
         )
-        warnings += _check_and_prune_repository(repository, listing, saved_volume, keep, now)
+        leftovers = [each for each in listing.leftovers if _is_abandoned(each, bookmarks, now)]
+        listing = msgspec.structs.replace(listing, leftovers=leftovers)
+        warnings += _check_and_prune_repository(repository, listing, snapshot, saved_volume, keep, now)
+        branches = list_open_branches(each for each in listing.backups if each.series == snapshot.series)
+        if others := [each.head for each in branches if snapshot not in each.snapshots]:
+            warnings.append(
+                format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at))
+            )
     if warnings:
         write_task_message("; ".join(warnings))
         print(*(f"warning: {each}" for each in warnings), sep="\n", flush=True)
     return saved_volume
+
+
+def _record_lineage(
+    repository: ResticRepository,
+    directory: Path,
+    earlier: Sequence[Snapshot],
+    bookmarks: Sequence[Bookmark],
+    now: float,
+) -> tuple[Lineage, tuple[str, ...]]:
+    """Bookmark the next snapshot in the volume, and return its lineage and tags."""
+    request = os.environ.get(records.KEEP_CURRENT, "")
+    is_requested = bool(request) and now < float(request) + _REQUEST_LIFETIME_S
+    is_empty = all(each.name == "lost+found" for each in directory.iterdir())
+    legacy = earlier[-1] if earlier and not earlier[-1].lineage.number else None
+    # Without a lineage, only the tag of another job shows that a snapshot is from another volume of this name.
+    writer = "" if legacy is None or legacy.series else find_tag_value(legacy.tags or (), records.JOB_TAG_PREFIX)
+    is_foreign = bool(writer) and records.JOB_TAG_PREFIX + writer != repository.own_tag and not repository.was_opened
+    lineage, updated = plan_backup(
+        group_branches(earlier),
+        bookmarks,
+        secrets.token_hex(TOKEN_LENGTH // 2),
+        now,
+        destination=repository.destination_id,
+        is_empty=is_empty,
+        was_empty=is_empty and legacy is not None and repository.is_snapshot_empty(legacy),
+        may_adopt=not is_foreign and all(each.destination != repository.destination_id for each in bookmarks),
+        supersedes_all=is_requested and all(_REQUEST_TAG + request not in (each.tags or ()) for each in earlier),
+    )
+    repository.open_bookmarks(directory).write(updated)
+    return lineage, (*lineage.format_tags(), *([_REQUEST_TAG + request] if is_requested else []))
+
+
+def _is_abandoned(leftover: Snapshot, bookmarks: Sequence[Bookmark], now: float) -> bool:
+    """Return False for a pending snapshot that another writer may be about to accept."""
+    lineage = leftover.lineage
+    is_own = any(each.token == lineage.token for each in bookmarks)
+    return is_own or not lineage.number or now - leftover.created_at > _ABANDONED_S
+
+
+def _is_known_host(name: str) -> bool:
+    try:
+        socket.getaddrinfo(name, None)
+    except socket.gaierror:  # systemd-resolved reports an unknown name without dots as a temporary failure.
+        return False
+    return True
 
 
 def _check_databases(directory: Path, read_since: float, copied_since: float) -> Iterator[str]:
@@ -433,7 +566,12 @@ def _check_databases(directory: Path, read_since: float, copied_since: float) ->
 
 
 def _check_and_prune_repository(
-    repository: ResticRepository, listing: _SnapshotListing, saved_volume: SavedVolume, keep: Sequence[str], now: float
+    repository: ResticRepository,
+    listing: _SnapshotListing,
+    written: Snapshot,
+    saved_volume: SavedVolume,
+    keep: Sequence[str],
+    now: float,
 ) -> Iterator[str]:
     """Check the repository if that is due, delete old snapshots, and yield warnings; raises DataLoss."""
     is_damaged = repository.is_damaged(listing)
@@ -457,15 +595,17 @@ def _check_and_prune_repository(
         yield "old snapshots were not deleted: restic cannot load every snapshot"
         return
     try:
-        # Delete incomplete snapshots first, so that the retention policy doesn't keep one of them instead of a backup.
         repository.delete_snapshots(listing.leftovers)
-        if keep and has_history:
-            prune = ("--prune",) if is_checked else ()
+        series = [each for each in listing.backups if each.series == written.series]
+        expired = list_expired_snapshots(series, written, keep, repository.own_tag)
+        is_frequent = sum(each.created_at > now - 3600 for each in series) > 2
+        if expired and (is_checked or not is_frequent or len(expired) >= _EXPIRED_SHARE * len(series)):
             try:
-                scope = ("--host", repository.name, *repository.own_tag, "--group-by", "host")
-                repository.run("forget", "-q", *scope, *keep, *prune)
+                repository.delete_snapshots(expired)
             finally:
-                _write_backup_result(repository.list_complete_snapshots(), saved_volume)
+                _write_backup_result(repository.list_all_snapshots("--no-lock").backups, saved_volume)
+        if keep and is_checked:
+            repository.run("prune", "-q")
     except (FailedPrecondition, Unavailable) as error:
         yield f"old snapshots were not deleted: {error}"
 
@@ -487,6 +627,7 @@ def _write_backup_result(backups: Sequence[Snapshot], saved_volume: SavedVolume)
     ]
     if saved_volume not in saved:
         raise DataLoss(f"the backup repository does not have snapshot {saved_volume.id}, which restic has just stored")
+    saved.sort(key=lambda each: each == saved_volume)  # The last one is the result, even if another branch is newer.
     write_atomic(Path(os.environ[volume_copies.RESULT]), msgspec.json.encode(saved[-records.REPORTED_BACKUPS_MAX :]))
 
 

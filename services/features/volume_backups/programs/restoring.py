@@ -14,12 +14,21 @@ import re
 import stat
 import subprocess
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from swarmbus.addons.file_trees import PATH_ONLY, proc_fd_path, temporarily_add_permissions, walk
+from swarmbus.features.volume_backups.core.branches import (
+    TOKEN_LENGTH,
+    Bookmark,
+    Snapshot,
+    bookmark_restore,
+    group_branches,
+    list_open_branches,
+)
 from swarmbus.features.volume_backups.core.snapshot_selection import (
     SELECTION,
     SET_ASIDE,
@@ -28,18 +37,16 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
 )
 from swarmbus.features.volume_backups.programs import database_files
 from swarmbus.features.volume_backups.programs.restic import (
-    CONSISTENT,
-    INCONSISTENT,
     ResticRepository,
-    Snapshot,
     verify_all_backup_data,
     write_task_message,
 )
-from swarmbus.features.volume_backups.records import PREFERS_DUMP
+from swarmbus.features.volume_backups.programs.restic_process import parse_json_line
+from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PREFERS_DUMP, RESTORED_PATHS
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.legacy_text import format_inconsistency
+from swarmbus.kit.model.status.legacy_text import format_branch_choices, format_inconsistency
 from swarmbus.kit.model.storage.volume_copies import RESTORING_PREFIX, RESULT, VOLUME_PATH_VARIABLE
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic
@@ -70,29 +77,50 @@ def run_restore_task(
     # regular restore skips that check in order to recover as much data as possible.
     if read_all or (TESTED_VOLUME in os.environ and repository.is_damaged(repository.list_all_snapshots())):
         verify_all_backup_data(repository)
-    restore_snapshot(
+    directory = Path(os.environ[VOLUME_PATH_VARIABLE])
+    bookmark = restore_snapshot(
         repository,
-        Path(os.environ[VOLUME_PATH_VARIABLE]),
+        directory,
         wanted,
         verify=verify,
         aside=os.environ.get(SET_ASIDE, ""),
         has_dump=has_dump,
+        patterns=os.environ.get(RESTORED_PATHS, "").splitlines(),
     )
+    # Record that the user has chosen this data, so that the volume's next backup reports no conflict.
+    store = repository.open_bookmarks(directory)
+    store.write((bookmark, *(each for each in store.read() if each.destination != bookmark.destination)))
 
 
-def find_matching_snapshot(repository: ResticRepository, selection: SnapshotSelector) -> Snapshot:
-    """Return the newest snapshot that matches a selection.
+def find_matching_snapshot(snapshots: Sequence[Snapshot], selection: SnapshotSelector, repository: str) -> Snapshot:
+    """Return the snapshot that the user named, or the head of the branch that was open at the selected time.
 
-    Raises NotFound if none matches, and FailedPrecondition if the snapshot ID is ambiguous.
+    Raises NotFound if none matches, and FailedPrecondition with the choices if several do.
     """
-    found = [
-        each for each in repository.list_complete_snapshots() if selection.matches_snapshot(each.id, each.created_at)
-    ]
+    found = [each for each in snapshots if selection.matches_snapshot(each.id, each.created_at)]
     if not found:
-        raise NotFound(f"cannot restore {selection}: repository {repository.name} has no such complete backup")
+        raise NotFound(f"cannot restore {selection}: repository {repository} has no such complete backup")
     if len(named := [each.id[:8] for each in found if selection.names(each.id)]) > 1:
         raise FailedPrecondition(f"the backup ID {selection} could mean {' or '.join(named)}: use the whole ID")
-    return found[-1]
+    if not selection.until:
+        return found[-1]
+    series = (each for each in snapshots if each.series == found[-1].series)
+    branches = list_open_branches(series, max(selection.until, found[-1].created_at))
+    if len(branches) == 1 and branches[0].head in found:
+        return branches[0].head
+    choices = (
+        f"--at {each.head.id[:TOKEN_LENGTH]} ({'empty, ' if each.head.lineage.is_empty else ''}"
+        f"{format_timestamp(each.head.created_at)}, on the branch since {format_timestamp(each.started_at)})"
+        for each in branches
+    )
+    raise FailedPrecondition(format_branch_choices(choices))
+
+
+def read_snapshot_file(repository: ResticRepository, snapshot_id: str, path: str) -> str:
+    """Return a small text file of a snapshot. ``path`` is relative to the volume's root. Raises a SwarmError."""
+    entries = map(parse_json_line, repository.run("ls", "--json", "-q", "--no-lock", snapshot_id, "/").splitlines())
+    top = next((each["path"] for each in entries if each.get("type") == "dir"), "")
+    return repository.run("dump", "-q", "--no-lock", snapshot_id, f"{top}/{path}")
 
 
 def restore_snapshot(
@@ -103,17 +131,24 @@ def restore_snapshot(
     verify: bool,
     aside: str = "",
     has_dump: bool = False,
-) -> None:
-    """Restore a snapshot into a volume's directory; raises a SwarmError.
+    patterns: Sequence[str] = (),
+) -> Bookmark:
+    """Restore a snapshot into a volume's directory, and return its bookmark; raises a SwarmError.
 
     The directory must be missing or empty, unless ``aside`` is set. In that case the directory is renamed to ``aside``
     after the whole snapshot is on disk. ``has_dump`` means that the backup's hook writes a dump, in whatever format.
+    If there are ``patterns``, only the paths that match them are restored.
     """
     if not aside and directory.is_symlink():
         raise FailedPrecondition(f"cannot restore into {directory}, because it is a symbolic link: remove the link")
     if not aside and directory.exists() and any(directory.iterdir()):
         raise FailedPrecondition(f"{directory} is not empty: a backup is never restored over existing data")
-    snapshot = find_matching_snapshot(repository, selection)
+    snapshots = repository.list_complete_snapshots()
+    try:
+        snapshot = find_matching_snapshot(snapshots, selection, repository.name)
+    except (NotFound, FailedPrecondition) as error:
+        write_task_message(str(error))
+        raise
     arriving = directory.with_name(f"{RESTORING_PREFIX}{directory.name}")
     _remove_directory(arriving)
     make_directory(arriving)
@@ -121,11 +156,12 @@ def restore_snapshot(
         # The --sparse flag exists only in restic 0.15 and later.
         sparse = ("--sparse",) if "--sparse" in repository.run("restore", "--help") else ()
         checked = ("--verify",) if verify else ()
-        repository.run("restore", "-q", snapshot.id, "--target", str(arriving), *sparse, *checked)
+        included = (f"--include=/*/{each}" for each in patterns)
+        repository.run("restore", "-q", snapshot.id, "--target", str(arriving), *sparse, *checked, *included)
         top, *others = [*arriving.iterdir()] or [arriving / directory.name]
         if others or top.is_symlink() or not top.is_dir():
             raise FailedPrecondition(f"snapshot {snapshot.id[:8]} doesn't contain the directory of a volume")
-        if _may_lack_attributes(repository, top):
+        if not patterns and _may_lack_attributes(repository, top):
             _restore_xattrs(repository, snapshot, arriving)
         warning = _prepare_databases(top, snapshot, has_dump=has_dump)
         # Use lexists, because the existing volume directory can be a symbolic link to a disk that has failed.
@@ -146,6 +182,8 @@ def restore_snapshot(
     if warning:
         write_task_message(warning)
         print(f"warning: {warning}", flush=True)
+    branches = group_branches(each for each in snapshots if each.series == snapshot.series)
+    return bookmark_restore(branches, snapshot, repository.destination_id)
 
 
 def _prepare_databases(top: Path, snapshot: Snapshot, *, has_dump: bool) -> str:

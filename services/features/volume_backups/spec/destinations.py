@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument
@@ -11,12 +11,14 @@ from swarmbus.kit.model.value import Value
 
 TO: Final = "--to"
 HINT: Final = "use n4:/srv/backup for a directory on node n4, sftp://USER@HOST/DIRECTORY, or s3://HOST/BUCKET"
+BUCKET_HINT: Final = "if that is a bucket instead of a host, add the host, as in s3://s3.amazonaws.com/BUCKET/PATH"
 STORE_VOLUME: Final = "@volume"
 """In place of a directory on a node, selects a volume that the backup store creates there."""
 _SFTP: Final = re.compile(
     r"sftp://(?:(?P<user>[^@/:\s-][^@/:\s]*)@)?(?P<host>[^@/:\s-][^@/:\s]*)(?::(?P<port>\d+))?(?P<path>/\S+)"
 )
 _S3: Final = re.compile(r"(?:s3://|s3:(?=https?://))(?P<host>(?:https?://)?[^/\s]+)/(?P<path>\S+)")
+_BUCKET: Final = re.compile(r"s3://([a-z0-9][a-z0-9-]{1,61}[a-z0-9]/\S+)")
 _NODE: Final = re.compile(r"(?P<node>[^/:\s]+):(?P<path>/.*|@volume)")
 
 
@@ -61,6 +63,21 @@ def parse_destination(text: str, path: str = TO) -> Destination:
         if directory and ".." not in directory.split("/"):
             return NodeDestination(node=found["node"], path=directory)
     raise InvalidArgument.at(path, "is not a valid backup destination", text, HINT)
+
+
+def read_as_bucket(text: str, environment: Mapping[str, str]) -> S3Destination | None:
+    """Return the meaning of a destination as ``s3://BUCKET/PATH``, or None if it can only start with a host.
+
+    That form needs an endpoint variable, or credentials for AWS. Those of another provider are never sent to AWS.
+    """
+    found = _BUCKET.fullmatch(text)
+    server = environment.get("AWS_ENDPOINT_URL_S3") or environment.get("AWS_ENDPOINT_URL")
+    key_id = environment.get("AWS_ACCESS_KEY_ID", "")
+    # A host with an instance role has no key.
+    is_aws = key_id.startswith(("AKIA", "ASIA")) if key_id else "AWS_DEFAULT_REGION" in environment
+    if found is None or not (server or is_aws):
+        return None
+    return S3Destination(server=(server or "https://s3.amazonaws.com").rstrip("/"), path=found[1].rstrip("/"))
 
 
 def format_restic_repository(destination: SftpDestination | S3Destination, name: str) -> str:

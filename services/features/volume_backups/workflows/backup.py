@@ -20,6 +20,7 @@ from swarmbus.features.volume_backups.workflows.jobs import (
     create_or_update_backup_job,
     find_backup_job,
     list_backup_jobs,
+    with_keep_current,
 )
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.volumes import VolumeProblem
@@ -29,7 +30,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.storage.local_volumes import get_volume_reference_names
 from swarmbus.kit.model.value import Value
-from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
+from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow, fetch_cluster_time
 from swarmbus.operations.local_volumes import get_pinned_volume_key
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.task_replacements import explain_failed_start, list_serving_tasks, wait_until_replaced
@@ -60,6 +61,7 @@ async def back_up_volume(
     stop: bool | None = None,
     secrets: Mapping[str, str] = {},
     remove_secrets: Iterable[str] = (),
+    keep_current: bool = False,
     detach: bool = False,
     progress: ProgressCallback | None = None,
 ) -> BackupResult:
@@ -67,13 +69,16 @@ async def back_up_volume(
 
     An option that is None keeps the job's setting, and an empty ``schedule``, ``before``, or ``after`` removes it.
     ``secrets`` maps variables to secret names. Raises InvalidArgument, NotFound, or FailedPrecondition if the job fails.
-    With ``detach``, or if you cancel the call, the job continues in the cluster.
+    With ``detach``, or if you cancel the call, the job continues in the cluster. ``keep_current`` resolves a conflict
+    between branches of the backups in favor of the volume's current data.
     """
     reading = ErrorCollector()
     options = BackupOptions(to=to, cron=schedule, time_zone=time_zone, stop=stop, before=before, after=after)
     options = parse_backup_options(reading, options, keep, map("=".join, secrets.items()), remove_secrets)
     reading.raise_if_errors()
-    return await run_backup(Context(client, CallbackReporter(progress)), volume, options, detach=detach)
+    return await run_backup(
+        Context(client, CallbackReporter(progress)), volume, options, detach=detach, keep_current=keep_current
+    )
 
 
 def parse_backup_options(
@@ -103,7 +108,9 @@ def parse_secret_options(reading: ErrorCollector, texts: Iterable[str]) -> dict[
     }
 
 
-async def run_backup(context: Context, volume: str, options: BackupOptions, *, detach: bool) -> BackupResult:
+async def run_backup(
+    context: Context, volume: str, options: BackupOptions, *, detach: bool, keep_current: bool = False
+) -> BackupResult:
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
     key = await get_pinned_volume_key(context, volume)
     known = find_backup_job(await context.client.services.list(), key)
@@ -115,8 +122,13 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
         if known is not None and options == BackupOptions()
         else await create_or_update_backup_job(context, key, options)
     )
+    if keep_current:
+        now = await fetch_cluster_time(context)
+        job = await context.client.services.update(
+            job.id, lambda spec: with_forced_update(with_keep_current(spec, now))
+        )
     # Force a run, except for a new job without a schedule, which starts automatically.
-    if known is not None or options.cron:
+    elif known is not None or options.cron:
         job = await context.client.services.update(job.id, with_forced_update)
     if detach:
         return BackupResult(job=job)
@@ -144,6 +156,8 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
         await explain_failed_start(context, error, failed[0])
         error.add_note(f"run `swarmctl why {failed[0]}` to see the reason")
         raise error
+    if not task.status.saved:
+        raise FailedPrecondition(f"{job.name} uploaded nothing: run `swarmctl logs {job.name}` to see the reason")
     return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)
 
 

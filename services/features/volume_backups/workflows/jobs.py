@@ -17,6 +17,8 @@ from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.records import (
     BACKUP_SERVER_SECRET,
     FILL,
+    JOB_TAG_PREFIX,
+    KEEP_CURRENT,
     KEY,
     RETENTION_TAG,
     SAVE,
@@ -80,7 +82,7 @@ KEY_READER_NAME: Final = "read-backup-key"
 READY_TIMEOUT_S: Final = 60.0
 SLOT: Final = re.compile(r"{{\s*\.Task\.Slot\s*}}")
 SERVICE: Final = re.compile(r"{{\s*\.Service\.Name\s*}}")
-_OWN_SNAPSHOTS: Final = RETENTION_TAG + "=swarmbus-job-{{.Service.ID}}"
+_OWN_SNAPSHOTS: Final = f"{RETENTION_TAG}={JOB_TAG_PREFIX}" + "{{.Service.ID}}"
 
 
 def list_backup_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Backup]]:
@@ -178,10 +180,24 @@ def apply_backup_options(
         container = replace(container, env=tuple(each for each in container.env if each != _OWN_SNAPSHOTS))
     elif _is_new_destination(get_job_settings(spec), settings) and not spares_other_snapshots(spec):
         container = replace(container, env=(*container.env, _OWN_SNAPSHOTS))
+    if where != backup.destination:
+        container = replace(container, env=_without_keep_current(container.env))
     copied = replace(task.copies, stop=settings.stop, before=settings.before, after=settings.after)
     mode = replace(spec.mode if isinstance(spec.mode, ReplicatedJob) else ReplicatedJob(), schedule=settings.schedule)
     changed = replace(spec, mode=mode, task=replace(task, container=container, copies=copied))
     return update_declaration(spec, changed, replace(backup, destination=where, keep=settings.keep))
+
+
+def with_keep_current(spec: ServiceSpec, now: float) -> ServiceSpec:
+    """Return a job whose next backup closes the other branches of its repository."""
+    kind, container = classify_system_task(spec), spec.task.container
+    assert kind is not None, "the caller found the job by its kind"
+    container = replace(container, env=(*_without_keep_current(container.env), f"{KEEP_CURRENT}={now}"))
+    return update_declaration(spec, replace(spec, task=replace(spec.task, container=container)), kind)
+
+
+def _without_keep_current(env: Iterable[str]) -> tuple[str, ...]:
+    return tuple(each for each in env if each.partition("=")[0] != KEEP_CURRENT)
 
 
 def spares_other_snapshots(spec: ServiceSpec) -> bool:

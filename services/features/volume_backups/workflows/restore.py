@@ -41,7 +41,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
-from swarmbus.kit.model.status.legacy_text import parse_dump_path, reports_inconsistency
+from swarmbus.kit.model.status.legacy_text import parse_dump_path, reports_branch_choices, reports_inconsistency
 from swarmbus.kit.model.status.volume_availability import Nodes, get_node_display_name, get_volume_node_name
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import (
@@ -218,6 +218,10 @@ async def watch_restore(
             if not has_reported and (has_reported := context.clock.monotonic() > overdue_at):
                 context.output.print_to_stderr(f"{key.name} is restored, and is pinned as soon as its nodes respond")
             await asyncio.sleep(CHECK_INTERVAL_S)
+    except AmbiguousSelection:
+        with suppress(NotFound):
+            await client.services.remove(job.id)
+        raise
     except (NotFound, FailedPrecondition) as error:
         if any(each.id == job.id for each in await client.services.list()) or isinstance(error, _WrongSnapshot):
             raise
@@ -263,6 +267,10 @@ class _WrongSnapshot(FailedPrecondition):
 
 class NodeTooOld(FailedPrecondition):
     """A node rejected a restore job before it read the backup, because its release doesn't check databases."""
+
+
+class AmbiguousSelection(FailedPrecondition):
+    """A node restored nothing, because several branches of the backups match the request."""
 
 
 class _RejectedAsInconsistent(FailedPrecondition):
@@ -362,6 +370,8 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
         task = await wait_for_run(context, job)
     except FailedPrecondition:
         for failed in await context.client.tasks.list(Filters(service_ids=(job.id,))):
+            if reports_branch_choices(failed.status.error):
+                raise AmbiguousSelection(f"cannot select a backup: {failed.status.error}") from None
             if failed.node_id is not None and reports_inconsistency(failed.status.error):
                 rejection = _RejectedAsInconsistent(f"cannot restore {request}: {failed.status.error}")
                 rejection.node_id, rejection.report = failed.node_id, failed.status.error

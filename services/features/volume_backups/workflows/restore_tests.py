@@ -246,7 +246,7 @@ class _RestoreTest:
         started_at = self._clock.monotonic()
         try:
             self._node, snapshot, _ = await restore.finish_restore(self._context, self._key, request, self._job)
-        except restore.NodeTooOld:
+        except (restore.NodeTooOld, restore.AmbiguousSelection):
             raise
         except FailedPrecondition:
             self.has_backup_failed = TaskState.FAILED in await self._list_task_states(self._job)

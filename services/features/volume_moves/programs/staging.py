@@ -49,6 +49,7 @@ from swarmbus.features.volume_moves.programs.protocol import (
     get_block_checksum,
 )
 from swarmbus.kit.errors import DataLoss
+from swarmbus.kit.model.storage.volume_copies import BOOKMARKS_ATTRIBUTE
 from swarmbus.kit.runtime.files import make_directory, sync_file_system
 
 PAGE_BYTES: Final = 4096
@@ -216,7 +217,12 @@ def _apply_metadata_and_close(descriptor: int, path: bytes, create: Create) -> N
                 with file_trees.translate_file_errors(
                     f"set the extended attribute {file_trees.quote_path(name)} of", path
                 ):
-                    os.setxattr(target, name, entry.extended_attributes[name])
+                    try:
+                        os.setxattr(target, name, entry.extended_attributes[name])
+                    except OSError:
+                        # A backup must not prevent a move to a file system without extended attributes.
+                        if name != BOOKMARKS_ATTRIBUTE:
+                            raise
             if not stat.S_ISLNK(status.st_mode):
                 os.chmod(target, stat.S_IMODE(entry.mode))
             accessed, modified = (

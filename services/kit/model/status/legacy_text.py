@@ -13,7 +13,7 @@ Invariant: code that changes a status's text also clears its ``reason``, which w
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
@@ -390,6 +390,8 @@ def reports_application_failure(error: str) -> bool:
 # -- volumes and backups
 
 _BACKED_UP: Final = " is being backed up"
+_OTHER_BRANCH: Final = "the repository has another branch with data that this volume lacks, up to snapshot "
+_BRANCH_CHOICES: Final = "the backups have branches with different data: choose "
 _INCONSISTENT: Final = "the snapshot is not consistent"
 _DUMP: Final = compile_lazily(r", but it also has a dump in the file '(.+)'(?: \(for ([\w ]+)\))?")
 
@@ -419,6 +421,26 @@ def parse_dump_tools(message: str) -> list[str]:
     """Return the programs that read the dump in a task's message: a decompressor, a database client, or both."""
     found = _DUMP.search(message)
     return found[2].split(" and ") if found and found[2] else []
+
+
+def format_branch_conflict(snapshot_id: str, time: str) -> str:
+    """Return a backup task's warning about the head of another open branch. A task's status has no field for it."""
+    return f"{_OTHER_BRANCH}{snapshot_id} of {time}"
+
+
+def parse_conflicting_snapshot(message: str) -> str:
+    """Return the snapshot ID from a warning about another branch, or an empty string."""
+    found = re.match(r"[0-9a-f]+\b", message.rpartition(_OTHER_BRANCH)[2]) if _OTHER_BRANCH in message else None
+    return found[0] if found else ""
+
+
+def format_branch_choices(choices: Iterable[str]) -> str:
+    """Return the error of a restore task whose selection is ambiguous."""
+    return _BRANCH_CHOICES + " or ".join(choices)
+
+
+def reports_branch_choices(message: str) -> bool:
+    return message.startswith(_BRANCH_CHOICES)
 
 
 def format_backup_reason(volume: str) -> str:

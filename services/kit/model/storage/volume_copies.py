@@ -31,6 +31,10 @@ CACHE: Final = "SWARMBUS_COPY_CACHE"
 """The environment variable with the path of a cache directory that is kept after the task exits."""
 RESTORING_PREFIX: Final = ".arriving-"
 """Name prefix of the directory that receives restored data, next to the volume's directory."""
+CLONE_PREFIX: Final = ".copy-"
+"""Name prefix of the directory that holds a backup's clone of a volume, next to the volume's directory."""
+BOOKMARKS_ATTRIBUTE: Final = b"user.swarmbus.backups"
+"""The extended attribute of a volume's directory that records which snapshots its data descends from."""
 REMOVED: Final = ".removed"
 """The name of the directory for volumes that are being deleted.
 

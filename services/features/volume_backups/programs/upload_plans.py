@@ -1,0 +1,36 @@
+"""Defines the part with which another feature inspects its volumes before each backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import ClassVar
+
+from swarmbus.kit.features import FeaturePart, load_parts
+from swarmbus.kit.model.value import Value
+
+
+class UploadPlan(Value, frozen=True, kw_only=True):
+    """The instructions for a backup of the current contents of its volume."""
+
+    tags: tuple[str, ...] = ()
+    """More tags for the snapshot. They can't contain commas."""
+    skip_reason: str = ""
+    """If set, the job logs this and succeeds without contacting the destination. The backup still becomes overdue."""
+
+
+class UploadsPart(FeaturePart, frozen=True, kw_only=True):
+    """Runs in every backup job, including those that earlier releases created."""
+
+    MODULE: ClassVar[str] = "uploads"
+
+    plan_upload: Callable[[Path, Mapping[str, str]], UploadPlan | None]
+    """Takes the volume's directory and the job's environment, and returns None for another feature's volume.
+
+    A SwarmError fails the job.
+    """
+
+
+def plan_upload(directory: Path, environment: Mapping[str, str]) -> UploadPlan:
+    plans = (part.plan_upload(directory, environment) for part in load_parts(UploadsPart))
+    return next((each for each in plans if each is not None), UploadPlan())
