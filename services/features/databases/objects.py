@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from swarmbus.kit.model.objects_part import DataStoreType, ObjectsPart
 
 LOCK_KIND: Final = "swarmbus-engine-locks"
+_ARCHIVE_VOLUME: Final = re.compile(r"(.+_archive)(-[0-9a-f]{8})?")
+
+
+def get_archive_series(name: str) -> str:
+    """Return the name of an instance's first archive, given that of any of its archives, or else an empty string."""
+    found = _ARCHIVE_VOLUME.fullmatch(name)
+    return "" if found is None else found[1]
+
 
 # Every process loads this module, so it doesn't import the records for these names. Tests compare them.
 PART: Final = ObjectsPart(
     data_stores=(
         DataStoreType(
-            label="swarmbus.database.name", internal_secret_suffixes=("-archiver-password", ".member-password")
+            label="swarmbus.database.name",
+            internal_secret_suffixes=("-archiver-password", ".member-password"),
+            get_volume_series=get_archive_series,
         ),
     ),
     sensitive_labels=("swarmbus.database.remote-backup",),

@@ -33,6 +33,11 @@ class DataStoreType(Struct, frozen=True, kw_only=True):
     """The label of every part. Its value is the name of the main service."""
     internal_secret_suffixes: tuple[str, ...] = ()
     """The name endings of the secrets that only the parts use, and no client."""
+    get_volume_series: Callable[[str], str] = lambda _name: ""
+    """Returns the name that a part's volume shares with its predecessors and successors, or an empty string.
+
+    They have the same data, so they are protected like that volume, although no service mounts them.
+    """
 
 
 class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
@@ -78,6 +83,10 @@ def _list_data_store_types() -> tuple[DataStoreType, ...]:
 def get_data_store_name(annotations: Annotations) -> str:
     """Return the main service of the data store that an object is part of, or an empty string."""
     return next(filter(None, (annotations.labels.get(each.label) for each in _list_data_store_types())), "")
+
+
+def get_volume_series(name: str) -> str:
+    return next(filter(None, (each.get_volume_series(name) for each in _list_data_store_types())), "")
 
 
 def is_internal_secret(annotations: Annotations) -> bool:

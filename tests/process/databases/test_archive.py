@@ -120,6 +120,7 @@ def test_archiver_resumes_after_gap_and_keeps_earlier_history(lab: Lab) -> None:
     before = lab.insert("before")
     lab.archiver.catch_up()
     lab.archiver.stop()
+    lab.server.query_as_superuser("alter system set wal_keep_size = 0")
     lab.server.query_as_superuser("alter system set max_slot_wal_keep_size = 0; select pg_reload_conf()")
     lab.switch_segments(2)
     in_gap = lab.insert("in-gap")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.features.databases.core.archiver_moves import MOVE_KIND
 from swarmbus.features.databases.records import Engine
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.nodes.database_commands import Databases
@@ -80,6 +81,47 @@ def test_databases_are_restored_and_promoted_when_their_host_is_down(tmp_path: P
         with manager.client() as client:
             live = [each for each in client.services.tasks("shop") if not each.status.state.terminal]
             assert [each.node_id for each in live] == [client.nodes.get("n1").id]
+
+
+@pytest.mark.skipif(shutil.which("minio") is None, reason="minio is not installed")
+def test_archiver_moves_and_continues_remote_copy_when_its_node_is_removed(tmp_path: Path) -> None:
+    download_runtime(Engine.POSTGRES, 18)
+    with database_cluster(tmp_path, 2) as cluster, minio(cluster, tmp_path) as bucket:
+        manager, worker = cluster.swarm.nodes.values()
+        db = Databases(manager.control_socket)
+        create_secrets(manager, tmp_path, CREDENTIALS)
+        cluster.add_user("olga", "operator")
+        cluster.swarmctl("db", "create", "shop", "--node", "n1", user="olga")
+        db.run("update", "shop", "--backup-to", bucket, *SECRETS)
+        db.query("shop", "create table orders as select 1 id")
+        db.run("backup", "shop")
+        started_at = db.query("shop", "select pg_postmaster_start_time()")
+        with manager.client() as client:
+            (archiver,) = (x for x in client.services.tasks("shop-archiver") if not x.status.state.terminal)
+            assert archiver.node_id == client.nodes.get("n2").id
+            client.services.scale("shop-archiver", 0)  # A task would outlive its node's processes.
+            wait_until(lambda: all(x.status.state.terminal for x in client.services.tasks("shop-archiver")), "its exit")
+            lose_host(manager, worker)
+            client.services.scale("shop-archiver", 1)
+        db.query("shop", "insert into orders values (2)")
+        unarchived = db.read_time("shop")
+        db.query("shop", "insert into orders values (3)")
+        assert "has no running archiver" in db.run("fork", "shop", "--as", "none", fails=True)
+
+        manager.swarmctl("node", "rm", "--force", "n2")
+        with manager.client() as client:
+
+            def list_moves() -> list[str]:
+                return [x.state for x in client.operations.list() if x.kind == MOVE_KIND and not x.state.is_active]
+
+            wait_until(list_moves, lambda: manager.swarmctl("operation", "ls"), timeout_s=90)
+            assert list_moves() == ["succeeded"]
+        cluster.wait_until_restorable("shop")
+        db.run("backup", "shop")
+        assert sum(name.startswith("backup-shop") for name in list_services(manager)) == 1
+        assert db.query("shop", "select pg_postmaster_start_time()") == started_at
+        db.run("restore", "shop", "--at", unarchived, "--as", "earlier")
+        assert db.query("earlier", ORDERS) == "1,2"
 
 
 def test_valkey_backups_start_immediately_and_survive_promotion_and_drain(tmp_path: Path) -> None:

@@ -322,7 +322,7 @@ def test_cluster_restore_drops_origin_and_first_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("node", "remedy"), [("n1", "swarmctl db restore shop_db --as"), ("n2", "start a new archive")]
+    ("node", "remedy"), [("n1", "swarmctl db restore shop_db --as"), ("n2", "wait for the archiver to move")]
 )
 def test_lost_node_has_database_remedy(node: str, remedy: str) -> None:
     cluster = Cluster()

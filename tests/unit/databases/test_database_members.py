@@ -93,6 +93,7 @@ class Cluster(MemorySwarm):
                 NodeCapability.LEASES,
                 NodeCapability.CONFINEMENT,
                 NodeCapability.OVERLAY,
+                NodeCapability.STORED_OPERATIONS,
             ),
         )
         return self.add_node(name, description=replace(description, engine=engine), role=role).id

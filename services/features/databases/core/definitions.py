@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core.extensions import is_extension_name
 from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN, REMOTE_BACKUP
+from swarmbus.features.databases.objects import get_archive_series
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     MEMBER_LABEL,
@@ -38,7 +39,7 @@ from swarmbus.features.databases.records import (
 )
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.kit.model.networking.host_names import to_host_name
-from swarmbus.kit.model.objects import Network, Secret, Service, SpecVersion, get_stack_name
+from swarmbus.kit.model.objects import LocalVolume, Network, Secret, Service, SpecVersion, get_stack_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Mount, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -66,7 +67,6 @@ _DATA_SUFFIX: Final = "_data"
 _ARCHIVE_SUFFIX: Final = "_archive"
 _DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]+{_DATA_SUFFIX}")
 _NEW_DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]{{8}}{_DATA_SUFFIX}")
-_ARCHIVE_VOLUME: Final = re.compile(rf"(?P<prefix>.+){_ARCHIVE_SUFFIX}(-[0-9a-f]{{8}})?")
 _MEMBER_VOLUME: Final = re.compile(rf"(?P<data>.+{_DATA_SUFFIX})-[2-{MEMBERS}]")
 _OPTIONAL_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _OPTIONAL_NAME: Final = re.compile(r"[A-Za-z0-9_.-]*")
@@ -153,13 +153,29 @@ def is_instance_volume_name(name: str) -> bool:
 
 def get_archived_volume(name: str) -> str:
     """Return the instance's data volume if a name has the form of an archive's, or an empty string."""
-    found = _ARCHIVE_VOLUME.fullmatch(name)
-    return "" if found is None else found["prefix"] + _DATA_SUFFIX
+    first = get_archive_series(name)
+    return first and first.removesuffix(_ARCHIVE_SUFFIX) + _DATA_SUFFIX
 
 
 def is_archive_of(instance: Instance, name: str) -> bool:
     """Return whether a volume is an instance's archive, or was before its archiver moved."""
     return get_archived_volume(name) == instance.data_volume
+
+
+def has_moved_archive(instance: Instance) -> bool:
+    return bool(instance.archive_volume) and not instance.archive_volume.endswith(_ARCHIVE_SUFFIX)
+
+
+def list_former_archives(copies: Iterable[LocalVolume], instance: Instance) -> list[LocalVolume]:
+    found = (each for each in copies if not each.held.engine and is_archive_of(instance, each.name))
+    return sorted((each for each in found if each.name != instance.archive_volume), key=lambda each: each.id)
+
+
+def writes_archive(service: Service, database: Database) -> bool:
+    """Return whether a service is a database's archiver, as far as the leader's permission checks prove that."""
+    writable = [each.source for each in _list_whole_mounts(service.spec) if not each.read_only]
+    is_peer = is_member(service, database) and is_confined(service.spec.task) == database.is_confined
+    return is_peer and database.instance.archive_volume in writable
 
 
 def name_moved_archive(instance: Instance, token: str) -> str:
@@ -275,9 +291,10 @@ def read_database(service: Service) -> Database | None:
 
 
 def find_database_by_volume(services: Iterable[Service], volume: str) -> Database | None:
-    """Return the database that has a volume as its data or its archive."""
+    """Return the database that has a volume as its data, or as its current or a former archive."""
     databases = filter(None, map(read_database, services))
-    return next((each for each in databases if volume in list_instance_volumes(each.instance)), None)
+    owned = get_archived_volume(volume) or volume
+    return next((each for each in databases if owned in list_member_volumes(each.instance)), None)
 
 
 def parse_database(spec: ServiceSpec) -> Database:

@@ -11,6 +11,7 @@ from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
 from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
@@ -41,15 +42,17 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
     name = database.name
     if database.is_preview:
         return VolumeOwner(remedy=suggest("run ", swarmctl("db rm --force", name), ", and deploy the preview again"))
+    server = view.find_service_by_name(name)
+    assert server is not None, "a database has the name of its server"
     if key.name == database.instance.archive_volume:
-        pin = swarmctl("volume pin --force", key.name, Placeholder("NODE"))
-        return VolumeOwner(remedy=suggest("run ", pin, f" to start a new archive of {name} on another node"))
+        return VolumeOwner(remedy=suggest_archive_recovery(view, server, database))
+    if definitions.is_archive_of(database.instance, key.name):
+        return VolumeOwner(remedy=suggest(f"remove the volume, because {name} has a new archive"))
     archiver = _find_archiver(view, database)
     owner = VolumeOwner(
         remedy=definitions.format_restore_remedy(name), backed_up_by="" if archiver is None else archiver.name
     )
-    server = view.find_service_by_name(name)
-    if server is None or not database.instance.generation:
+    if not database.instance.generation:
         return owner
     slot = definitions.list_member_volumes(database.instance).index(key.name) + 1
     if not has_other_primary(view, server, slot):
@@ -152,6 +155,8 @@ def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issu
         yield from _find_unfinished_conversion(context, service, database)
     if not database.is_stopped:
         yield from find_restart_issue(context, service)
+        if (archiver := _find_archiver(context.view, database)) is not None:
+            yield from find_archive_issues(context, service, archiver, database)
     if database.instance.generation and not database.is_stopped:
         yield from find_member_issues(context, service, database)
 

@@ -23,7 +23,7 @@ from swarmbus.kit.model.value import Value
 API_USER: Final = "member"
 WAL_LIMIT_FILE: Final = "postgresql.base.conf"
 """The file in the data directory that Patroni's ``postgresql.conf`` includes."""
-_SET_ELSEWHERE: Final = frozenset({"max_connections", "wal_level", "synchronous_standby_names"})
+_SET_ELSEWHERE: Final = frozenset({"max_connections", "wal_level", "wal_keep_size", "synchronous_standby_names"})
 _CONNECTIONS_WITHOUT_MEMORY_LIMIT: Final = 200
 
 

@@ -148,6 +148,13 @@ def is_dispensable(view: StoreView, server: Service, slot: int) -> bool:
     return is_settled and all(others) and has_other_primary(view, server, slot)
 
 
+def is_serving(view: StoreView, server: Service) -> bool:
+    """Return whether a single server, or a primary, runs on a ready node."""
+    is_replicated = bool(get_lease_scope(server.spec.task))
+    slots = {each.slot for each in view.tasks_of_service(server.id).values()}
+    return has_other_primary(view, server, 0) if is_replicated else any(_list_running(view, server, x) for x in slots)
+
+
 def has_other_primary(view: StoreView, server: Service, slot: int) -> bool:
     holder = find_lease_holder(view, server)
     return holder is not None and holder.slot != slot and holder in _list_running(view, server, holder.slot)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.host_usage import NodeUsage
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
@@ -40,6 +42,12 @@ def can_run_database(node: Node, database: Database, architectures: Sequence[str
         and (NodeCapability.OVERLAY in capabilities or not database.has_network)
         and (NodeCapability.CONFINEMENT in capabilities or not database.is_confined)
     )
+
+
+def select_download_nodes(able: Collection[NodeId], usage: Iterable[NodeUsage], size_bytes: int) -> set[NodeId]:
+    """Return the nodes for a copy of an archive. It must not fill a disk, which may also have a database's data."""
+    disks = ((each.node_id, disk) for each in usage for disk in each.disks)
+    return {*able} - {node_id for node_id, disk in disks if disk.free_bytes < 2 * size_bytes}
 
 
 def check_managers(nodes: Iterable[Node], name: str) -> None:

@@ -57,6 +57,8 @@ def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: 
         "work_mem": _clamp(memory_bytes // 4 // connections, MIB, 256 * MIB),
         "max_wal_size": wal_bytes,
         "min_wal_size": min(wal_bytes // 2, 80 * MIB),
+        # After the loss of the archive, this WAL continues its remote copy, which is some minutes behind the slot.
+        "wal_keep_size": min(wal_bytes // 2, 80 * MIB),
     }
     return {
         **{name: f"{size // MIB}MB" for name, size in sizes.items()},

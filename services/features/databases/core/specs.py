@@ -74,6 +74,8 @@ ENGINE_PORTS: Final = {Engine.POSTGRES: 5432, Engine.VALKEY: 6379}
 NAME_LENGTH_MAX: Final = FILE_NAME_LENGTH_MAX - len(get_archiver_secret_name(""))
 MEMORY_BYTES_MIN: Final = {Engine.POSTGRES: 128 << 20, Engine.VALKEY: 64 << 20}
 HISTORY_DAYS_MAX: Final = 365
+LOST_ARCHIVE_CONSTRAINT: Final = "node.id==removed-with-archive"
+"""Matches no node. It is stored in an archiver from the removal of its node until its move."""
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]*[a-zA-Z0-9])?")
 _RESTART: Final = specs.RestartPolicy(delay_s=2.0, backoff_factor=2.0, delay_max_s=30.0)
@@ -329,6 +331,31 @@ def build_archiver_spec(
     return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")
 
 
+def with_archiver_held(spec: specs.ServiceSpec, *, is_held: bool) -> specs.ServiceSpec:
+    """Add or remove ``LOST_ARCHIVE_CONSTRAINT``. The choice of a first node is outdated in both cases."""
+    labels = dict(spec.annotations.labels)
+    outdated = {LOST_ARCHIVE_CONSTRAINT, labels.pop(FIRST_NODE_LABEL, "")}
+    others = tuple(each for each in spec.task.placement.constraints if each not in outdated)
+    placement = replace(spec.task.placement, constraints=(*others, LOST_ARCHIVE_CONSTRAINT) if is_held else others)
+    annotations = replace(spec.annotations, labels=labels)
+    return replace(spec, annotations=annotations, task=replace(spec.task, placement=placement))
+
+
+def with_moved_archive(
+    spec: specs.ServiceSpec, old: str, new: str, avoided_node_id: NodeId | None
+) -> specs.ServiceSpec:
+    """Return a stored archiver's spec with another volume. The mount keeps its options, so it gains no access."""
+    container, labels = spec.task.container, spec.annotations.labels
+    before, after = (_format_path_variable(contract.ARCHIVE_VARIABLE, each, labels) for each in (old, new))
+    container = replace(
+        container,
+        env=tuple(after if each == before else each for each in container.env),
+        mounts=tuple(replace(each, source=new) if each.source == old else each for each in container.mounts),
+    )
+    spec = with_archiver_held(replace(spec, task=replace(spec.task, container=container)), is_held=False)
+    return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")
+
+
 def _with_first_node(spec: specs.ServiceSpec, constraint: str) -> specs.ServiceSpec:
     """Add a constraint that the leader removes once the service has run. From then on, its volume determines the node."""
     annotations = replace(spec.annotations, labels={**spec.annotations.labels, FIRST_NODE_LABEL: constraint})
@@ -347,9 +374,7 @@ def _build_task(
 ) -> specs.TaskSpec:
     """Return the settings that both services have. ``mounts`` is keyed by the variable that gets the volume's path."""
     labels = {STACK_LABEL: database.stack}
-    paths = (
-        f'{name}={{{{.Task.Volume "{get_volume_base_name(each.source, labels)}"}}}}' for name, each in mounts.items()
-    )
+    paths = (_format_path_variable(name, each.source, labels) for name, each in mounts.items())
     container = specs.ContainerSpec(
         image=references.image,
         command=(*contract.PROGRAM, program.value),
@@ -371,6 +396,10 @@ def _build_task(
     return specs.TaskSpec(
         driver="process", container=container, restart=_RESTART, placement=placement, networks=networks
     )
+
+
+def _format_path_variable(name: str, volume: str, labels: Mapping[str, str]) -> str:
+    return f'{name}={{{{.Task.Volume "{get_volume_base_name(volume, labels)}"}}}}'
 
 
 def _build_mount(volume: str, target: str) -> specs.Mount:

@@ -289,6 +289,9 @@ async def apply_database(
         and _identify_data(current.instance) != _identify_data(database.instance)
     ):
         raise Conflict(f"another command has given database {database.name} other data: check it, and try again")
+    if current is not None and definitions.is_archive_of(database.instance, archive := current.instance.archive_volume):
+        # The archiver may have moved since the caller read the definition.
+        database = replace(database, instance=replace(database.instance, archive_volume=archive))
     if base is not None and current is not None:
         database = merge_settings(base, database, current)
     await _check_change(context, database, origin, server, current)
@@ -702,7 +705,17 @@ async def find_archiver_task(context: Context, database: Database) -> Task:
     if not has_archiver(database):
         reason = "it belongs to a preview" if database.is_preview else "only PostgreSQL has one"
         raise FailedPrecondition(f"database {database.name} has no archive, because {reason}")
-    return await _find_running_task(context, database, await find_archiver(context.client, database))
+    archiver = await find_archiver(context.client, database)
+    # A task on a node that is down is still listed as running.
+    outage = await describe_member_outage(context, database.instance.archive_volume)
+    if archiver is not None and specs.LOST_ARCHIVE_CONSTRAINT in archiver.spec.task.placement.constraints:
+        outage = "the node with its archive was removed"
+    if outage and not database.is_stopped:
+        error = FailedPrecondition(f"database {database.name} has no running archiver, because {outage}")
+        name = get_archiver_name(database.name)
+        error.add_note(f"try again when the archiver has returned or has moved: see `swarmctl why {name}`")
+        raise error
+    return await _find_running_task(context, database, archiver)
 
 
 async def _find_running_task(context: Context, database: Database, service: Service | None) -> Task:

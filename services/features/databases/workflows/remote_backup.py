@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
 from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
+from swarmbus.features.databases.core.placement import select_download_nodes
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_terms, parse_copy_tags
 from swarmbus.features.databases.core.specs import find_name_problems
 from swarmbus.features.databases.core.task_output import decode_output
@@ -47,6 +48,7 @@ from swarmbus.features.volume_backups.workflows.backup import wait_for_run
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
@@ -336,6 +338,43 @@ async def download_copy(context: Context, download: Download, volume: str, const
         _warn(context, restored.warning)
 
 
+async def download_archive(context: Context, database: Database, volume: str, node_ids: Sequence[NodeId]) -> bool:
+    """Restore the newest copy of a lost archive on one of these nodes, and return whether there is a copy.
+
+    This uses only what an admin has stored in the archive's job, and uploads no runtime. Raises FailedPrecondition.
+    """
+    if (job := await _find_job(context, database)) is None:
+        return False
+    repository = Repository(get_job_settings(job.spec).to, jobs.get_job_repository(job), job.spec.task.container.image)
+    nodes = await context.list_nodes()
+    if outage := _describe_destination_outage(repository.to, nodes):
+        raise FailedPrecondition(f"cannot read {repository.to}: {outage}")
+    listed = await list_remote_copies(context, repository, database.name)
+    if not (copies := [each for each in listed if is_same_instance(each.tags.volume, _get_copied_volume(job))]):
+        return False
+    newest = copies[-1]
+    # Under a new name, nothing would show that another disk had other data at the times that this copy covers.
+    if any(each.tags.volume == newest.tags.volume and each.branch != newest.branch for each in copies):
+        raise FailedPrecondition(f"the copies in {repository.to} have several branches")
+    await remove_download(context, volume)
+    size_bytes = job.job_status.saved[-1].size_bytes if job.job_status and job.job_status.saved else 0
+    if not (targets := select_download_nodes(node_ids, await context.client.nodes.list_usage(), size_bytes)):
+        raise FailedPrecondition(f"no node has enough disk space for the copy in {repository.to}")
+    download = Download(repository=repository, snapshot_id=newest.snapshot_id, at=newest.at)
+    await download_copy(context, download, volume, [f"node.id!={each.id}" for each in nodes if each.id not in targets])
+    return True
+
+
+async def move_job(context: Context, database: Database, lost_volume: str) -> None:
+    """Replace the job of a lost archive with one for the current archive. It keeps its runtime and destination."""
+    known = _list_jobs(await context.client.services.list(), database.name)
+    for job in known:
+        if _get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
+            await _apply_job(context, database, _read_destination(job), known, job.spec.task.container.image)
+            with suppress(NotFound):
+                await context.client.services.remove(job.id)
+
+
 async def cancel_download(context: Context, volume: str) -> None:
     """Remove the job that downloads a volume, if an interrupted command has left one."""
     if await context.get_role() is UserRole.ADMIN:
@@ -380,7 +419,9 @@ def _describe_node_outage(node: Node) -> str:
     return f"node {node.name} is drained" if node.spec.availability is Availability.DRAIN else ""
 
 
-async def _apply_job(context: Context, database: Database, remote: RemoteBackup, known: Sequence[Service]) -> Service:
+async def _apply_job(
+    context: Context, database: Database, remote: RemoteBackup, known: Sequence[Service], image: str = ""
+) -> Service:
     client, volume = context.client, get_backed_up_volume(database)
     # A hook needs a running server. The files of a stopped one are consistent.
     has_hook = database.engine is Engine.VALKEY and not database.is_stopped
@@ -397,11 +438,11 @@ async def _apply_job(context: Context, database: Database, remote: RemoteBackup,
     )
     for job in known:
         if _get_copied_volume(job) == volume and _read_destination(job) == remote:
-            image = await _ensure_job_image(context, database, job)
+            image = image or await _ensure_job_image(context, database, job)
             update = partial(_update_job, hooks=hooks, tags=tags, image=image)
             return job if update(job.spec) == job.spec else await client.services.update(job.id, update)
     destination = destinations.parse_destination(remote.to, "--backup-to")
-    image = await _ensure_restic(context, database.engine, database.instance.major_version)
+    image = image or await _ensure_restic(context, database.engine, database.instance.major_version)
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=True)
     where = await jobs.prepare_destination_args(context, remote.to, destination, given)
     wanted = system_services.build_service_name("backup", database.name)

@@ -53,7 +53,10 @@ async def check_removal(context: Context, database: Database, *, force: bool = F
         error = FailedPrecondition(f"cannot remove database {name}: it is attached to {', '.join(attached)}")
         error.add_note(f"run `swarmctl db detach {name} APP` first, or use --force")
         raise error
-    volumes = definitions.list_instance_volumes(database.instance)
+    volumes = (
+        *definitions.list_instance_volumes(database.instance),
+        *await list_former_archives(context, database.instance),
+    )
     # The leader would deny one of the later steps, after the first has made the database unusable.
     users = [each.spec for each in services if {*volumes} & {*definitions.list_mounted_volumes(each.spec)}]
     if await context.is_operator():
@@ -106,6 +109,11 @@ async def list_leftovers(context: Context, name: str) -> list[Secret | Network]:
     return [*(each for each in secrets if each.superseded_by is None), *networks]
 
 
+async def list_former_archives(context: Context, instance: Instance) -> list[str]:
+    copies = (each.volume for each in await context.client.volumes.list_local())
+    return sorted({each.name for each in definitions.list_former_archives(copies, instance)})
+
+
 async def list_former_member_volumes(context: Context, instance: Instance) -> list[str]:
     """Return the volumes that an interrupted conversion to a single server has left.
 
@@ -133,7 +141,7 @@ async def _remove_services_and_volumes(context: Context, database: Database, *, 
     await remove_download(context, definitions.get_download_volume(database.name))
     instance = database.instance
     volumes = (*await list_former_member_volumes(context, instance), *definitions.list_instance_volumes(instance))
-    for volume in () if keep_volumes else volumes:
+    for volume in () if keep_volumes else (*await list_former_archives(context, instance), *volumes):
         if owner := definitions.find_database_by_volume(others, definitions.get_first_member_volume(volume) or volume):
             context.output.print_to_stderr(f"volume {volume} remains, because it belongs to database {owner.name}")
         else:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.networking.route_costs import RouteCost, compute_route_cost
 from swarmbus.kit.model.networking.served_ports import list_served_ports
+from swarmbus.kit.model.objects_part import get_data_store_name, get_volume_series
 from swarmbus.kit.model.security.host_access import (
     UNDECLARED_FIELDS,
     find_host_access_settings,
@@ -108,6 +109,7 @@ class MountedVolumes:
 
     def __init__(self, claims: Iterable[Claims]) -> None:
         self._names: set[str] = set()
+        self._series: set[str] = set()
         self._templates: set[tuple[str, str]] = set()
         """The literal start and end of each templated name."""
         self._cluster_names: set[str] = set()
@@ -121,10 +123,12 @@ class MountedVolumes:
                     self._templates.add((prefix.strip(), source.rpartition("}}")[2].strip()))
                 else:
                     self._names.add(source)
+                    if get_data_store_name(each.spec.annotations) and (series := get_volume_series(source)):
+                        self._series.add(series)
 
     def may_include(self, name: str, kind: MountType = MountType.VOLUME) -> bool:
         if kind is MountType.CLUSTER:
             return bool(self._cluster_names if name.startswith(GROUP) else self._cluster_names & {GROUP, name.lower()})
-        return name in self._names or any(
-            name.startswith(start) and name.endswith(end) for start, end in self._templates
-        )
+        if name in self._names or (self._series and get_volume_series(name) in self._series):
+            return True
+        return any(name.startswith(start) and name.endswith(end) for start, end in self._templates)

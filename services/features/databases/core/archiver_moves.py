@@ -1,0 +1,217 @@
+"""Decides when an archiver gets a new archive on another node, and when the archive that it left is deleted.
+
+``controller.py`` starts the operations in ``workflows/archiver_moves.py`` for these decisions.
+
+Invariants:
+
+- An archiver moves only while its database serves. Otherwise, the lost archive may have the newest data.
+- A move renames one volume in the stored specs, and never builds them from the definition. So it restarts no server, and
+  an operator's archiver gets only a copy of a volume that it already mounted.
+- The former archive keeps its name and its files until the new one is older than the database's history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
+from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.archive_schedule import DAY_S
+from swarmbus.features.databases.core.archive_warnings import GAP_WARNING_S
+from swarmbus.features.databases.core.member_replacement import is_serving
+from swarmbus.features.databases.core.placement import can_run_database, list_architectures
+from swarmbus.features.databases.core.task_output import parse_summary
+from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.task_contract import ARCHIVE_FACT
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.objects import LocalVolume, Node, Service
+from swarmbus.kit.model.specs import Replicated
+from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.status.node_status_messages import expected_by
+from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.volume_availability import describe_unavailability
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.stored_operations import OperationState, decode_operations
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.view import StoreView
+
+MOVE_KIND: Final = "database.move-archiver"
+EXPIRY_KIND: Final = "database.expire-archive"
+MOVE_AFTER_S: Final = 300.0
+"""Longer than a reboot. Meanwhile, the server retains its WAL."""
+RETRY_S: Final = {MOVE_KIND: 300.0, EXPIRY_KIND: DAY_S}
+
+
+class ArchiveRequest(Value, frozen=True, kw_only=True):
+    """The stored arguments of both operations."""
+
+    name: str
+    volume: str
+    """The archive that is lost, or that has expired."""
+
+
+def list_due_operations(view: StoreView, now: float) -> Iterator[tuple[str, ArchiveRequest]]:
+    """Yield the kind and the arguments of each operation to start, at most one for a database."""
+    for server, archiver, database in _list_archivers(view):
+        if _is_lost(view, archiver, database, now):
+            architectures = list_architectures(archiver.spec)
+            has_target = any(can_run_database(each, database, architectures) for each in view.nodes.values())
+            kind, volume = MOVE_KIND, database.instance.archive_volume if has_target else ""
+        else:
+            kind, volume = EXPIRY_KIND, _find_expired_archive(view, database, now)
+        is_running = archiver.spec.mode != Replicated(replicas=0) and not database.is_stopped
+        if volume and is_running and is_serving(view, server) and not _must_wait(view, database.name, kind, now):
+            yield kind, ArchiveRequest(name=database.name, volume=volume)
+
+
+def _list_archivers(view: StoreView) -> Iterator[tuple[Service, Service, Database]]:
+    for server in view.services.values():
+        if (database := definitions.read_database(server)) is not None:
+            archiver = view.find_service_by_name(definitions.get_archiver_name(database.name))
+            if archiver is not None and definitions.writes_archive(archiver, database):
+                yield server, archiver, database
+
+
+def _can_move(view: StoreView) -> bool:
+    """A leader of 0.4.0 runs no operations, and rejects a definition with a moved archive."""
+    managers = (x for x in view.nodes.values() if x.role is Role.MANAGER and x.status.state is NodeState.READY)
+    return all(has_capability(each, NodeCapability.STORED_OPERATIONS) for each in managers)
+
+
+def _find_archive(view: StoreView, database: Database) -> LocalVolume | None:
+    return view.find_pinned_volume(VolumeKey(engine="", name=database.instance.archive_volume))
+
+
+def _is_held(archiver: Service) -> bool:
+    return specs.LOST_ARCHIVE_CONSTRAINT in archiver.spec.task.placement.constraints
+
+
+def _is_lost(view: StoreView, archiver: Service, database: Database, now: float) -> bool:
+    archive = _find_archive(view, database)
+    if archive is None or (node := view.nodes.get(archive.node_id)) is None:
+        return _is_held(archiver)
+    # The times of a node from a cluster backup are those of the backup, and its host may be about to join again.
+    if node.backed_up_at is not None:
+        return False
+    if node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}:
+        return now >= max(node.status.since + MOVE_AFTER_S, expected_by(node))
+    return archive.missing and now >= archive.meta.updated_at + MOVE_AFTER_S
+
+
+def _find_expired_archive(view: StoreView, database: Database, now: float) -> str:
+    archive = _find_archive(view, database)
+    if archive is None or not definitions.has_moved_archive(database.instance):
+        return ""
+    for copy in definitions.list_former_archives(view.local_volumes.values(), database.instance):
+        ends_at = max(archive.meta.created_at, copy.held.made_at, copy.held.written_at)
+        is_reachable = not any(describe_unavailability(each, view.nodes) for each in (archive, copy))
+        if is_reachable and now >= ends_at + max(database.history_days, 1) * DAY_S:
+            mounted = (name for each in view.services.values() for name in definitions.list_mounted_volumes(each.spec))
+            if copy.name not in mounted:
+                return copy.name
+    return ""
+
+
+def _must_wait(view: StoreView, name: str, kind: str, now: float) -> bool:
+    operations = (each.operation for each in decode_operations(view.resources.values()))
+    return not _can_move(view) or any(
+        each.state.is_active
+        or (each.kind == kind and each.state is OperationState.FAILED and now < each.finished_at + RETRY_S[kind])
+        for each in operations
+        if name in each.scope.subjects
+    )
+
+
+class RemovedArchiveLoop:
+    """Keeps an archiver from starting on an empty volume after its node's removal, which releases the pin.
+
+    That archiver would let the server discard the WAL with which the remote copy can be continued. The work queue has
+    only one key.
+    """
+
+    name = "database archives"
+    tables = frozenset({Table.NODE, Table.LOCAL_VOLUME})
+
+    def load(self, view: PlannerView) -> list[Key]:
+        return [self.name]
+
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
+        is_archive = isinstance(event.new, LocalVolume) and definitions.get_archived_volume(event.new.name)
+        return (self.name,) if is_archive or (isinstance(event.old, Node) and event.new is None) else ()
+
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
+        steps = []
+        for _, archiver, database in _list_archivers(view):
+            archive = _find_archive(view, database)
+            is_removed = archive is not None and archive.node_id not in view.nodes
+            if archive is not None and is_removed != _is_held(archiver) and (_can_move(view) or not is_removed):
+                spec = specs.with_archiver_held(archiver.spec, is_held=is_removed)
+                changed = replace(archiver, spec=spec, spec_version=next_spec_version(view, archiver))
+                steps.append(AtomicWriteStep(key=self.name, puts=(changed, *list_unstored_templates(view, changed))))
+        return ReconcilePlan(steps=steps)
+
+
+# -- issues
+
+
+def suggest_archive_recovery(view: StoreView, server: Service, database: Database) -> Remedy:
+    """Return what to do if a database's archive is permanently lost."""
+    name, archive = database.name, _find_archive(view, database)
+    if database.is_stopped:
+        return suggest(
+            "run ", swarmctl("db start", name, "--detach"), ", because an archiver moves only while its database serves"
+        )
+    if not is_serving(view, server):
+        return suggest(
+            "follow ", swarmctl("why", name), " first, because an archiver moves only while its database serves"
+        )
+    if not _can_move(view):
+        return suggest("upgrade every manager, after which the archiver moves automatically")
+    if archive is not None and (node := view.nodes.get(archive.node_id)) and node.backed_up_at is not None:
+        return suggest("run ", swarmctl("node rm --force", node.id), ", after which the archiver moves automatically")
+    return suggest(
+        f"wait for the archiver to move to an active node, which starts within {MOVE_AFTER_S / 60:g} minutes"
+    )
+
+
+def find_archive_issues(
+    context: IssueContext, server: Service, archiver: Service, database: Database
+) -> Iterator[Issue]:
+    name, archive = database.name, _find_archive(context.view, database)
+    if _is_held(archiver):
+        text = f"database {name} is not backed up, because the node with its archive was removed"
+        remedy = suggest_archive_recovery(context.view, server, database)
+        since = archiver.meta.updated_at
+        yield build_service_issue("backup", server, BAD, text, "archiver", since=since, remedy=remedy)
+        return
+    terms = [each for each in database.terms[-2:] if definitions.is_archive_of(database.instance, each.volume)]
+    if archive is None or len(terms) < 2 or context.task_reports is None:
+        return
+    moved_at = terms[-1].since
+    if not 0 <= context.now - moved_at < GAP_WARNING_S:
+        return
+    # An archive that continues a remote copy starts before the move, and its archiver reports a gap itself.
+    for each in context.task_reports.list_reports(archiver, context.now):
+        with suppress(FailedPrecondition):
+            periods = parse_summary(each.report.facts.get(ARCHIVE_FACT, ""), archiver.name).periods
+            if not periods or periods[0].start > moved_at:
+                until = format_timestamp(periods[0].start) if periods else "its next base backup"
+                text = f"database {name} lost its archive, and can't be restored to a time from then until {until}"
+                remedy = suggest(
+                    "earlier times need a remote copy, or the former archive's node; this warning expires after a day"
+                )
+                yield build_service_issue("backup", server, WARN, text, "archive-gap", since=moved_at, remedy=remedy)
+                return

@@ -1,0 +1,177 @@
+"""The operations that give an archiver a new archive, and that later delete the former one.
+
+They run in the cluster's name, by the rules in ``core/archiver_moves.py``. The new archive starts as the newest remote
+copy. The archiver treats that like its own archive after a long stop: it checks that the server continues it, and
+streams the retained WAL, or records a gap and takes a base backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core import definitions, history, specs
+from swarmbus.features.databases.core.archiver_moves import EXPIRY_KIND, MOVE_KIND, ArchiveRequest
+from swarmbus.features.databases.core.placement import can_run_database, list_architectures
+from swarmbus.features.databases.core.service_keys import DEFINITION
+from swarmbus.features.databases.core.task_output import parse_summary
+from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.task_contract import STATUS_FILE, Program
+from swarmbus.features.databases.workflows import lifecycle, remote_backup, removal
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import suggest
+from swarmbus.kit.model.stored_operations import OperationScope
+from swarmbus.kit.model.value import Value
+from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.stored.kinds import Journal, OperationKind
+
+DOWNLOAD_TIMEOUT_S: Final = 3600.0
+"""New commits have no backup during the download, so an empty archive is better than a longer wait."""
+_CURRENT_S: Final = 3600.0
+
+
+class MoveCheckpoint(Value, frozen=True, kw_only=True):
+    download: str
+    """The volume for the remote copy."""
+    archive: str = ""
+    """The new archive, once the download has finished or failed."""
+    avoided_node_id: NodeId | None = None
+
+
+async def _move(context: Context, request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> None:
+    if not journal.is_forward_only and not await _prepare(context, request, journal):
+        await _discard_download(context, request, journal)
+        return
+    assert journal.checkpoint is not None, "the preparation saves a checkpoint"
+    await _switch(context, request, journal.checkpoint, journal)
+
+
+async def _prepare(context: Context, request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> bool:
+    """Create the new archive. Returns False if the lost one has returned meanwhile."""
+    database, archiver, server_node_id = await _check_move(context, request)
+    nodes, architectures = await context.list_nodes(), list_architectures(archiver.spec)
+    able = {each.id for each in nodes if can_run_database(each, database, architectures)}
+    avoided = server_node_id if able - {server_node_id} else None
+    saved = journal.checkpoint or MoveCheckpoint(download=_name_archive(database))
+    if not saved.archive:
+        await journal.save("downloading the remote copy, if there is one", saved)
+        targets = [each for each in able if each != avoided]
+        try:
+            async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
+                has_copy = await remote_backup.download_archive(context, database, saved.download, targets)
+        except (FailedPrecondition, DeadlineExceeded, TimeoutError) as error:
+            journal.warn(f"the new archive starts empty: {str(error) or 'the download took too long'}")
+            await remote_backup.cancel_download(context, saved.download)
+            has_copy = False
+        # An empty archive gets another name, so that it never finds a part of the download.
+        empty = replace(saved, archive=_name_archive(database), avoided_node_id=avoided)
+        saved = replace(saved, archive=saved.download) if has_copy else empty
+        await journal.save("checking the server", saved)
+    if not await lifecycle.describe_volume_outage(context, request.volume):
+        return False
+    await _check_move(context, request)
+    await journal.save("starting the archiver", saved, forward_only=True)
+    return True
+
+
+def _name_archive(database: Database) -> str:
+    return definitions.name_moved_archive(database.instance, secrets.token_hex(4))
+
+
+async def _check_move(context: Context, request: ArchiveRequest) -> tuple[Database, Service, NodeId | None]:
+    """Return the database, its archiver, and the node of its server. Raises FailedPrecondition."""
+    database = await lifecycle.get_database(context, request.name)
+    archiver = await lifecycle.find_archiver(context.client, database)
+    has_archive = database.instance.archive_volume == request.volume
+    if archiver is None or not has_archive or not definitions.writes_archive(archiver, database):
+        raise FailedPrecondition(f"database {request.name} no longer archives to volume {request.volume}")
+    task = await lifecycle.find_server_task(context, database)
+    # The store lists a server for a while after its host has failed. Any exit code proves that the task exists.
+    await context.client.exec.run(task.id, ("cat", STATUS_FILE))
+    return database, archiver, task.node_id
+
+
+async def _switch(
+    context: Context, request: ArchiveRequest, saved: MoveCheckpoint, journal: Journal[MoveCheckpoint]
+) -> None:
+    """Give the definition, the archiver, and the job the new archive. A user can change each of them at any time."""
+    client, services = context.client, await context.client.services.list()
+    server = next((each for each in services if each.name == request.name), None)
+    database = None if server is None else definitions.read_database(server)
+    if server is None or database is None or database.instance.archive_volume not in {request.volume, saved.archive}:
+        journal.warn(f"database {request.name} was removed or replaced, so its archiver was not moved")
+        return
+    now = await fetch_cluster_time(context)
+
+    def with_new_archive(spec: ServiceSpec) -> ServiceSpec:
+        stored = DEFINITION.read(spec)
+        if stored is None or stored.instance.archive_volume != request.volume:
+            return spec
+        terms = history.continue_terms(history.read_terms(stored, services), saved.archive, now)
+        moved = replace(stored, instance=replace(stored.instance, archive_volume=saved.archive))
+        return DEFINITION.write(spec, history.with_terms(moved, terms))
+
+    if database.instance.archive_volume == request.volume:
+        await client.services.update(server.id, with_new_archive)
+    archiver = await lifecycle.find_archiver(client, database)
+    if archiver is not None and request.volume in definitions.list_mounted_volumes(archiver.spec):
+        await client.services.update(
+            archiver.id,
+            lambda spec: specs.with_moved_archive(spec, request.volume, saved.archive, saved.avoided_node_id),
+        )
+    await remote_backup.move_job(context, await lifecycle.get_database(context, request.name), request.volume)
+    if saved.archive != saved.download:
+        await _discard_download(context, request, journal)
+
+
+async def _discard_download(context: Context, _request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> None:
+    if journal.checkpoint is not None:
+        await remote_backup.remove_download(context, journal.checkpoint.download)
+
+
+async def _expire(context: Context, request: ArchiveRequest, _journal: Journal[None]) -> None:
+    database = await lifecycle.get_database(context, request.name)
+    if request.volume not in await removal.list_former_archives(context, database.instance):
+        return
+    output = await lifecycle.run_in_archiver(context, database, Program.DESCRIBE_ARCHIVE)
+    periods = parse_summary(output, definitions.get_archiver_name(database.name)).periods
+    if not periods or periods[-1].end < await fetch_cluster_time(context) - _CURRENT_S:
+        raise FailedPrecondition(f"volume {request.volume} remains, because the current archive has no recent backup")
+    await removal.remove_volume(context, request.volume)
+
+
+def _build_scope(title: str, request: ArchiveRequest) -> OperationScope:
+    return OperationScope(
+        title=f"{title} of database {request.name}",
+        subjects=(request.name,),
+        timeout_s=2 * DOWNLOAD_TIMEOUT_S,
+        remedy=suggest("fix the cause, and the cluster tries again automatically"),
+    )
+
+
+MOVE_ARCHIVER: Final = OperationKind(
+    name=MOVE_KIND,
+    arguments=ArchiveRequest,
+    checkpoint=MoveCheckpoint,
+    result=type(None),
+    describe=lambda request: _build_scope("move of the archiver", request),
+    run=_move,
+    undo=_discard_download,
+    role=UserRole.ADMIN,
+)
+EXPIRE_ARCHIVE: Final = OperationKind(
+    name=EXPIRY_KIND,
+    arguments=ArchiveRequest,
+    checkpoint=type(None),
+    result=type(None),
+    describe=lambda request: _build_scope("removal of an expired archive", request),
+    run=_expire,
+    role=UserRole.ADMIN,
+)
