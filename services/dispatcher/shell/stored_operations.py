@@ -246,7 +246,10 @@ class OperationRunner(LeaderRunner[str]):
                 self._log.warning(
                     "operation attempt failed", operation=operation.id, kind=operation.kind, code=known.code.name
                 )
-                await journal.store(partial(self._record_failure, known, failures + 1))
+                if journal.is_abandoned:
+                    await journal.store(lambda old: rules.abandon(old, known, now()))
+                else:
+                    await journal.store(partial(self._record_failure, known, failures + 1))
         else:
             await journal.store(lambda old: rules.finish(old, result, now()))
 

@@ -1,10 +1,18 @@
-"""Declares the operations of databases that the leader runs."""
+"""Adds the operations of databases to the leader."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from swarmbus.features.databases.workflows.adoption import ADOPTION
 from swarmbus.features.databases.workflows.archiver_moves import EXPIRE_ARCHIVE, MOVE_ARCHIVER
+from swarmbus.features.databases.workflows.changes import CHANGE, CREATION
+from swarmbus.features.databases.workflows.promote import PROMOTION
+from swarmbus.features.databases.workflows.removal import REMOVAL
+from swarmbus.features.databases.workflows.restore import RESTORE
+from swarmbus.features.databases.workflows.upgrade import UPGRADE
 from swarmbus.operations.stored.kinds import OperationsPart
 
-PART: Final = OperationsPart(kinds=(MOVE_ARCHIVER, EXPIRE_ARCHIVE))
+PART: Final = OperationsPart(
+    kinds=(CREATION, CHANGE, REMOVAL, RESTORE, PROMOTION, UPGRADE, ADOPTION, MOVE_ARCHIVER, EXPIRE_ARCHIVE)
+)

@@ -31,6 +31,8 @@ class Journal(Generic[CheckpointT]):
         self.checkpoint: CheckpointT | None = None
         """The last saved checkpoint, or None before the first."""
         self.is_forward_only = False
+        self.is_abandoned = False
+        """Set this before raising an error that only a user can fix. The operation then ends as incomplete."""
         self.warnings: list[str] = []
 
     async def save(self, step: str, checkpoint: CheckpointT, *, forward_only: bool = False) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +16,15 @@ from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.declarations import DeclaredDatabase, apply_declaration, describe_changes
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import Database, Engine, Operation, Unfinished
-from swarmbus.features.databases.workflows import adoption, availability, lifecycle, management, promote, removal
+from swarmbus.features.databases.workflows import (
+    adoption,
+    availability,
+    lifecycle,
+    management,
+    promote,
+    removal,
+    runtimes,
+)
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.ids import SecretId, ServiceId
@@ -251,7 +260,8 @@ def test_operator_cannot_use_other_template(source: str) -> None:
         PermissionCheck(OPERATOR, build_state()).check_change(None, mount_volume("site_db", source))
 
 
-def test_repeated_promotion_keeps_members_that_name_has_gained_since() -> None:
+def test_repeated_promotion_keeps_members_that_name_has_gained_since(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runtimes, "_upload_runtimes", AsyncMock(return_value=""))
     cluster, pending = Cluster(), Unfinished(operation=Operation.PROMOTE, other="prod", retired="prod-old")
     cluster.store(MEMBERS)
     cluster.give_lease(1)

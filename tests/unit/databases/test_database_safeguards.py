@@ -27,7 +27,7 @@ from swarmbus.features.databases.records import (
 )
 from swarmbus.features.databases.runtimes.catalog import read_lock
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.features.databases.workflows import lifecycle, management, remote_backup
+from swarmbus.features.databases.workflows import lifecycle, management, remote_backup, runtimes
 from swarmbus.features.databases.workflows.expiry import record_expiry
 from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
@@ -134,6 +134,8 @@ def test_changed_setting_replaces_runtime_only_for_newer_engine(
     cluster, version = Cluster(), older or read_lock(Engine.VALKEY, 9)["x86_64"].version
     old, new = (f"127.0.0.1:4250/swarmbus-runtimes/valkey:{version}@sha256:{digit * 64}" for digit in "01")
     monkeypatch.setattr(lifecycle, "ensure_database_image", AsyncMock(return_value=(new, ())))
+    monkeypatch.setattr(runtimes, "_upload_runtimes", AsyncMock(return_value=new))
+    monkeypatch.setattr(remote_backup, "apply_backups", AsyncMock())
     cluster.add(DATABASE, image=old)
     cluster.run(lambda context: management.run_update(context, DATABASE.name, management.Settings(is_public=is_public)))
     assert cluster.service(DATABASE.name).spec.task.container.image == (new if is_replaced else old)

@@ -27,6 +27,7 @@ from swarmbus.features.databases.records import HISTORY_DAYS, Database
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup, removal
 from swarmbus.features.databases.workflows.expiry import is_expiring
+from swarmbus.features.databases.workflows.operations import check_idle
 from swarmbus.features.databases.workflows.status import fetch_statuses
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
@@ -145,10 +146,10 @@ def _add_create_arguments(parser: CommandParser) -> None:
 async def _create_database(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
     stack = flags.stack if flags.attach is None else await attach.choose_stack(context, flags)
-    context.output.on_interrupt = f"to finish creating {flags.name}, run the same command again"
     database = await management.run_creation(context, flags.name, flags.engine, stack, settings)
     context.output.print_line(database.name)
     context.output.flush()
+    context.output.on_interrupt = f"{database.name} is created" + (", but not attached yet" if flags.attach else "")
     await management.finish_change(
         context, database, waits=not flags.detach, timeout_s=timeout_s, needs_all_members=True
     )
@@ -171,7 +172,6 @@ def _add_update_arguments(parser: CommandParser) -> None:
 
 async def _update_database(context: Context, flags: argparse.Namespace) -> None:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
-    context.output.on_interrupt = f"to finish updating {flags.name}, run the same command again"
     database = await management.run_update(
         context, flags.name, settings, timeout_s=timeout_s, allows_downgrade=flags.allow_downgrade
     )
@@ -195,13 +195,11 @@ def _add_start_arguments(parser: CommandParser) -> None:
 
 async def _start_database(context: Context, flags: argparse.Namespace) -> None:
     timeout_s = _read_timeout(flags)
-    context.output.on_interrupt = f"to finish starting {flags.name}, run the same command again"
     database = await management.set_stopped(context, flags.name, is_stopped=False)
     await _finish(context, database, waits=not flags.detach, timeout_s=timeout_s)
 
 
 async def _stop_database(context: Context, flags: argparse.Namespace) -> None:
-    context.output.on_interrupt = f"to finish stopping {flags.name}, run the same command again"
     await _finish(context, await management.set_stopped(context, flags.name, is_stopped=True))
 
 
@@ -213,6 +211,7 @@ async def _finish(
     timeout_s: float | None = None,
     needs_all_members: bool = False,
 ) -> None:
+    context.output.on_interrupt = f"the cluster continues to apply the change to {database.name}"
     await management.finish_change(
         context, database, waits=waits, timeout_s=timeout_s, needs_all_members=needs_all_members
     )
@@ -303,6 +302,7 @@ def _add_remove_arguments(parser: CommandParser) -> None:
 
 async def _remove_database(context: Context, flags: argparse.Namespace) -> None:
     name, typed = flags.name, flags.confirm
+    await check_idle(context, name)
     if not await removal.list_leftovers(context, name) or await lifecycle.find_service(context.client, name):
         await removal.check_removal(context, await lifecycle.get_database(context, name), force=flags.force)
     if typed is None:
@@ -318,9 +318,7 @@ async def _remove_database(context: Context, flags: argparse.Namespace) -> None:
         typed = sys.stdin.readline().strip()
     if typed != name:
         raise InvalidArgument.at("confirmation", f"must be {name}, so nothing was removed", typed)
-    context.output.on_interrupt = f"to finish removing {name}, run the same command again"
     await removal.remove_database(context, name, force=flags.force)
-    context.output.on_interrupt = ""
     context.output.print_line(name)
 
 

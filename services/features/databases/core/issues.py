@@ -27,6 +27,7 @@ from swarmbus.kit.model.specs import Replicated, ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.stored_operations import decode_operations
 from swarmbus.kit.state.view import StoreView
 
 UNFINISHED_S: Final = 120.0
@@ -102,13 +103,24 @@ def find_database_issues(context: IssueContext, service: Service) -> Iterator[Is
         remedy = suggest("undo the change, which ", swarmctl("history", name), " shows")
         yield build_service_issue("service", service, WARN, text, "definition", since=changed_at, remedy=remedy)
         return
-    if context.now - changed_at >= UNFINISHED_S:
+    if _is_unattended(context, service):
         yield from _find_unfinished_changes(context.view, service, database)
         yield from _find_unfinished_replacement(context, service, database)
         yield from _find_missing_job(context, service, database)
     yield from _find_incomplete_runtime(context, service, database)
     yield from _find_newer_volumes(context, service, database)
     yield from _find_shared_node(context.view, service, database)
+
+
+def _is_unattended(context: IssueContext, server: Service) -> bool:
+    """Return whether neither a command nor a stored operation is still changing a database."""
+    is_recent = context.now - server.meta.updated_at < UNFINISHED_S
+    return not is_recent and server.name not in context.compute_once(_list_busy_names)
+
+
+def _list_busy_names(context: IssueContext) -> frozenset[str]:
+    operations = (each.operation for each in decode_operations(context.view.resources.values()))
+    return frozenset(name for each in operations if each.state.is_active for name in each.scope.subjects)
 
 
 def _find_incomplete_runtime(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
@@ -151,7 +163,7 @@ def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issu
     """Yield the issues that matter most while a server lacks tasks."""
     if (database := definitions.read_database(service)) is None or definitions.is_being_removed(service):
         return
-    if context.now - service.meta.updated_at >= UNFINISHED_S:
+    if _is_unattended(context, service):
         yield from _find_unfinished_conversion(context, service, database)
     if not database.is_stopped:
         yield from find_restart_issue(context, service)

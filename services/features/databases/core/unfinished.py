@@ -1,4 +1,4 @@
-"""Explains how to finish a restore, a promotion, or an upgrade that was interrupted."""
+"""Explains how to finish a restore, a promotion, or an upgrade that no stored operation continues."""
 
 from __future__ import annotations
 

@@ -7,24 +7,40 @@ Invariant: the server gets no origin, and no step deletes a volume.
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Database, Instance
-from swarmbus.features.databases.workflows import lifecycle
-from swarmbus.features.databases.workflows.management import finish_change, parse_engine
-from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.management import finish_change, parse_engine, set_stopped
+from swarmbus.features.databases.workflows.removal import drop_log_hint
+from swarmbus.kit.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+)
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
+from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.submission import run_operation
+
+
+class Adoption(operations.Prepared, frozen=True, kw_only=True):
+    database: Database
 
 
 async def adopt_volume(context: Context, volume: str, name: str, engine: str, stack: str, *, confine: bool) -> None:
     """Start a database with the data and the archive of an instance that belongs to none. Raises a SwarmError."""
     if await context.get_role() is not UserRole.ADMIN:
         raise PermissionDenied("only admins can adopt a volume: ask an admin")
+    await operations.check_idle(context, name)
     new = await lifecycle.new_database(context, name, *parse_engine(engine), stack=stack)
     await _check_not_member(context, volume, name)
     instance = definitions.find_volume_instance(volume, new.engine, new.instance.major_version)
@@ -35,22 +51,56 @@ async def adopt_volume(context: Context, volume: str, name: str, engine: str, st
     # The admin chooses the isolation, because nothing records who has written the data.
     new = replace(new, instance=instance, is_confined=confine, has_network=new.has_network or confine)
     if (existing := await lifecycle.find_database(context, name)) is None:
-        await _claim_volumes(context, new)
+        images = await operations.upload_server_image(context, new) | await operations.upload_job_image(context, new)
+        await run_operation(context, ADOPTION, Adoption(database=new, images=images))
     elif existing.instance == instance:
-        new = replace(existing, is_stopped=False)
+        await finish_change(context, await set_stopped(context, name, is_stopped=False))
     else:
         raise AlreadyExists(f"database {name} already exists")
-    context.output.on_interrupt = "no data is lost: run this command again to finish"
-    await lifecycle.apply_database(context, new, base=existing)
-    try:
-        await lifecycle.wait_until_ready(context, new)
-    except FailedPrecondition as error:
-        await remove_database(context, name, keep_volumes=True)  # The user's `db rm` would delete the data.
-        drop_log_hint(error)
-        error.add_note(f"volume {volume} is kept: check that --engine has the version that wrote it")
-        raise
-    await finish_change(context, new)
-    context.output.on_interrupt = ""
+
+
+async def _adopt(context: Context, adoption: Adoption, journal: Journal[None]) -> None:
+    new = adoption.database
+    if not journal.step:
+        await _claim_volumes(context, new)
+        await journal.save("starting the server", None)
+    if not journal.is_forward_only:
+        await lifecycle.apply_database(context, new)
+        try:
+            await operations.wait_until_filled(context, new)
+        except FailedPrecondition as error:
+            drop_log_hint(error)
+            error.add_note(
+                f"volume {new.instance.data_volume} is kept: check that --engine has the version that wrote it"
+            )
+            raise
+        await journal.save("starting the backups", None, forward_only=True)
+    with operations.abandon_on_failure(journal):
+        await remote_backup.apply_backups(context, new)
+        await finish_change(context, new)
+
+
+async def _undo(context: Context, adoption: Adoption, journal: Journal[None]) -> None:
+    if journal.step:
+        await removal.discard_database(context, adoption.database, keep_volumes=True)
+
+
+def _describe(adoption: Adoption) -> OperationScope:
+    new = adoption.database
+    title = f"adoption of volume {new.instance.data_volume} as database {new.name}"
+    return OperationScope(title=title, subjects=(new.name,), stack=new.stack, timeout_s=operations.COPY_TIMEOUT_S)
+
+
+ADOPTION: Final = OperationKind(
+    name="database.adopt",
+    arguments=Adoption,
+    checkpoint=type(None),
+    result=type(None),
+    describe=_describe,
+    run=operations.with_images(_adopt),
+    undo=_undo,
+    role=UserRole.ADMIN,
+)
 
 
 async def _check_not_member(context: Context, volume: str, name: str) -> None:

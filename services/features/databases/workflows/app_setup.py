@@ -13,10 +13,11 @@ from swarmbus.features.databases.core import attaching, definitions
 from swarmbus.features.databases.core.declarations import NOUN, URL_PREFIXES, choose_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
 from swarmbus.features.databases.core.variable_templates import TEMPLATES_MAX, check_templates
-from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
+from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.workflows import lifecycle, management
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
+from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
 from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed, DatabaseSetup, KnownDatabase
@@ -132,12 +133,11 @@ async def _create_databases(context: Context, steps: Sequence[tuple[Database, bo
     for database, is_new in steps:
         name = database.name
         context.output.print_to_stderr(f"creating database {name}" if is_new else f"using database {name}")
-        # An interrupted command may have created the server, but not its archiver.
-        if is_new or (
-            definitions.has_archiver(database) and not await lifecycle.find_archiver(context.client, database)
-        ):
-            origin, base = (EmptyOrigin(), None) if is_new else (None, database)
-            await lifecycle.apply_database(context, database, origin, base=base)
+        if is_new:
+            await store_new_database(context, database)
+        # A command of 0.4.0 may have created the server, but not its archiver.
+        elif definitions.has_archiver(database) and not await lifecycle.find_archiver(context.client, database):
+            await store_change(context, Change(database=database, base=database))
     for database, is_new in steps:
         if is_new:
             await management.finish_change(context, database)

@@ -181,7 +181,7 @@ def select_requests(variables: AppVariables) -> list[AttachmentRequest]:
 def check_running(database: Database) -> None:
     if database.unfinished is not None:
         error = FailedPrecondition(f"database {database.name} is part of an unfinished {database.unfinished.operation}")
-        error.add_note("wait for that command, or run it again to finish it")
+        error.add_note("`swarmctl db ls` shows its progress, or how to finish it")
         raise error
     if database.is_stopped:
         error = FailedPrecondition(f"database {database.name} is stopped, so no service can use it")

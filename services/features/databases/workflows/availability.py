@@ -8,7 +8,7 @@ Invariants:
 - A single server gets a member's volume only if that volume has every acknowledged commit. This is decided while all
   members are stopped, and the write that follows fails if the service has changed since.
 - The standbys' volumes are deleted only after the single server has accepted its data.
-- Each step follows from the stored definition, so the same command continues after an interruption.
+- Each step follows from the stored definition, so a new leader can continue a conversion.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.task_contract import PROGRAM, Program
-from swarmbus.features.databases.workflows import lifecycle, removal
+from swarmbus.features.databases.workflows import lifecycle, operations, removal
 from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
 from swarmbus.kit.errors import Conflict, FailedPrecondition
@@ -44,7 +44,6 @@ async def apply_change(
     base: Database,
     *,
     refresh_runtime: bool = False,
-    timeout_s: float | None = None,
 ) -> Database:
     """Store a definition that was derived from ``base``, and convert the database if the definition requires that.
 
@@ -55,11 +54,11 @@ async def apply_change(
             database = replace(database, is_stopped=False, is_stopped_to_convert=False)
         await lifecycle.apply_database(context, database, refresh_runtime=refresh_runtime, base=base)
         if not database.is_stopped:
-            await _remove_former_members(context, database, timeout_s)
+            await remove_former_members(context, database)
         return database
     if database.is_highly_available:
-        return await _add_members(context, database, base, timeout_s)
-    return await make_single(context, database, base, timeout_s=timeout_s)
+        return await _add_members(context, database, base)
+    return await make_single(context, database, base)
 
 
 async def check_conversion(context: Context, database: Database) -> None:
@@ -79,7 +78,7 @@ async def check_conversion(context: Context, database: Database) -> None:
         raise error
 
 
-async def _add_members(context: Context, database: Database, base: Database, timeout_s: float | None) -> Database:
+async def _add_members(context: Context, database: Database, base: Database) -> Database:
     await check_conversion(context, database)
     if (resumed := await _find_earlier_members(context, base)) is not None:
         members = await lifecycle.with_instance(context, database, resumed)
@@ -87,8 +86,8 @@ async def _add_members(context: Context, database: Database, base: Database, tim
         context.output.print_to_stderr(f"starting the members of {database.name} on the volumes that they had")
     else:
         # The members must inherit neither an origin, nor a volume that the single server rejects.
-        await lifecycle.wait_until_ready(context, base, timeout_s=timeout_s)
-        await _remove_former_members(context, base, timeout_s)
+        await lifecycle.wait_until_ready(context, base)
+        await remove_former_members(context, base)
         context.output.print_to_stderr(
             f"restarting {database.name} as the primary; it cannot fail over until the standbys have copied its data"
         )
@@ -124,9 +123,7 @@ async def _inspect_first_volume(context: Context, database: Database, program: P
     return output.decode(errors="replace").strip()
 
 
-async def make_single(
-    context: Context, database: Database, base: Database, *, timeout_s: float | None = None
-) -> Database:
+async def make_single(context: Context, database: Database, base: Database) -> Database:
     """Replace the members with a single server that has the settings of ``database``, and wait until it is ready."""
     await check_conversion(context, database)
     instance = replace(base.instance, generation="", former_generation=base.instance.generation)
@@ -152,16 +149,16 @@ async def make_single(
             )
             started = replace(stopped, is_stopped=False, is_stopped_to_convert=False)
             await lifecycle.apply_database(context, started, base=stopped)
-            await lifecycle.wait_until_ready(context, started, timeout_s=timeout_s or HAND_OVER_WAIT_S)
+            await lifecycle.wait_until_ready(context, started, timeout_s=HAND_OVER_WAIT_S)
             continue
         with suppress(Conflict):
             await lifecycle.apply_database(
                 context, single, refresh_runtime=True, replaces=base.instance, base=base, version=server.meta.version
             )
-            await lifecycle.wait_until_ready(context, single, timeout_s=timeout_s)
-            await _remove_former_members(context, single, timeout_s)
+            await lifecycle.wait_until_ready(context, single)
+            await remove_former_members(context, single)
             return single
-    raise Conflict(f"database {database.name} kept changing, so it is not single yet: run the command again")
+    raise Conflict(f"database {database.name} kept changing, so it did not become single: try again")
 
 
 async def _hand_over_to_first_slot(context: Context, database: Database) -> None:
@@ -195,13 +192,14 @@ async def _has_every_commit(context: Context, database: Database) -> bool:
     return await _inspect_first_volume(context, database, Program.DESCRIBE_SEED) == "true"
 
 
-async def _remove_former_members(context: Context, database: Database, timeout_s: float | None) -> None:
+async def remove_former_members(context: Context, database: Database) -> None:
     """Delete the volumes and the password that a single server's standbys had, once that server runs."""
     if database.instance.generation or not database.instance.former_generation:
         return
     volumes = await removal.list_former_member_volumes(context, database.instance)
     if volumes:
-        await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
+        await lifecycle.wait_until_ready(context, database)
+        await operations.wait_until_filled(context, database)
         await lifecycle.reread_database(context, database)
     for volume in volumes:
         await removal.remove_volume(context, volume)
@@ -215,6 +213,7 @@ async def _remove_former_members(context: Context, database: Database, timeout_s
 
 async def switch_over(context: Context, name: str, node: str | None = None) -> str:
     """Make a standby the primary, and return the name of its node. Nothing changes if ``node`` has the primary."""
+    await operations.check_idle(context, name)
     database = await lifecycle.get_database(context, name)
     if not database.instance.generation:
         error = FailedPrecondition(f"cannot switch over {name}: it has no standby")

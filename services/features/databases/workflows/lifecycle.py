@@ -481,7 +481,7 @@ async def _apply_archiver(context: Context, database: Database, references: spec
         eligible = [
             each.id for each in await context.list_nodes() if can_run_database(each, database, references.architectures)
         ]
-        avoided = await _wait_for_server_node(context, database) if len(eligible) > 1 else None
+        avoided = await wait_for_server_node(context, database) if len(eligible) > 1 else None
     spec = specs.build_archiver_spec(database, references, avoided_node_id=avoided)
     for _ in range(_CONFLICTS_MAX):
         with suppress(Conflict):
@@ -501,7 +501,7 @@ async def _store_service(client: Client, stored: Service | None, spec: ServiceSp
     return spec != stored.spec
 
 
-async def _wait_for_server_node(context: Context, database: Database) -> NodeId | None:
+async def wait_for_server_node(context: Context, database: Database) -> NodeId | None:
     deadline = context.clock.monotonic() + PLACEMENT_WAIT_S
     while context.clock.monotonic() < deadline:
         for task in sorted(await context.client.services.tasks(database.name), key=lambda each: each.slot):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import quote
@@ -11,14 +12,13 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.placement import check_high_availability
-from swarmbus.features.databases.records import Database, EmptyOrigin, Engine, RemoteBackup
+from swarmbus.features.databases.records import Database, Engine, RemoteBackup
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE
-from swarmbus.features.databases.workflows import availability, lifecycle, removal
+from swarmbus.features.databases.workflows import availability, lifecycle, operations, removal
+from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database
 from swarmbus.features.databases.workflows.remote_backup import (
-    apply_backups,
     check_remote_backup,
     start_first_backup,
-    wait_for_backup,
 )
 from swarmbus.features.databases.workflows.runtimes import fetch_architectures, fetch_stored_locks, find_update
 from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_statuses
@@ -82,6 +82,7 @@ async def run_creation(
 ) -> Database:
     """Store a new database, or complete one that has these settings. ``finish_change`` is the next step."""
     kind, major_version = parse_engine(engine or Engine.POSTGRES)
+    await operations.check_idle(context, name)
     existing = await lifecycle.find_database(context, name)
     if existing is None:
         stack = await choose_stack(context, name) if stack is None else stack
@@ -97,16 +98,18 @@ async def run_creation(
     await check_settings(context, database, existing)
     if existing is not None and definitions.is_converting(existing):
         raise FailedPrecondition(f"a change of database {name} is unfinished: run `swarmctl db update {name}`")
-    if existing is None and database.is_highly_available:
+    if existing is not None:
+        return await store_change(context, Change(database=database, base=existing))
+    if database.is_highly_available:
         database = await lifecycle.with_new_generation(context, database)
-    await lifecycle.apply_database(context, database, EmptyOrigin(), base=existing)
-    return database
+    return await store_new_database(context, database)
 
 
 async def run_update(
     context: Context, name: str, settings: Settings, *, timeout_s: float | None = None, allows_downgrade: bool = False
 ) -> Database:
     """Store a database's new settings and the locked minor version. ``finish_change`` is the next step."""
+    await operations.check_idle(context, name)
     existing = await lifecycle.get_database(context, name)
     database = settings.apply(existing)
     await check_settings(context, database, existing)
@@ -124,13 +127,15 @@ async def run_update(
         context.output.print_to_stderr(
             f"adding the host name {to_host_name(name)}, which applications get at their next deployment or `db attach`"
         )
-    if allows_downgrade:
-        await lifecycle.apply_database(context, existing, refresh_runtime=True, allows_downgrade=True, base=existing)
+    change = Change(database=database, base=existing, refreshes_runtime=refreshes, allows_downgrade=allows_downgrade)
     if settings.is_highly_available is None and (obstacle := await describe_conversion_obstacle(context, database)):
         context.output.print_to_stderr(f"warning: {obstacle}")
-        await lifecycle.apply_database(context, database, refresh_runtime=refreshes, base=existing)
-        return database
-    return await availability.apply_change(context, database, existing, refresh_runtime=refreshes, timeout_s=timeout_s)
+        return await store_change(context, change)
+    try:
+        async with asyncio.timeout(timeout_s if definitions.is_converting(database) else None):
+            return await store_change(context, replace(change, converts=True))
+    except TimeoutError:
+        raise DeadlineExceeded(f"timed out waiting for the conversion of database {name}") from None
 
 
 async def describe_conversion_obstacle(context: Context, database: Database) -> str:
@@ -150,22 +155,21 @@ async def finish_conversion(context: Context, name: str) -> None:
     if obstacle := await describe_conversion_obstacle(context, database):
         context.output.print_to_stderr(f"warning: {obstacle}")
     elif definitions.is_converting(database):
-        context.output.on_interrupt = f"no data is lost: to finish, run `swarmctl db update {name}`"
         try:
             await finish_change(context, await availability.apply_change(context, database, database))
         except FailedPrecondition as error:
             error.add_note(f"only the change of its standbys is unfinished: run `swarmctl db update {name}`")
             raise
+    else:
+        await availability.remove_former_members(context, database)
 
 
 async def set_stopped(context: Context, name: str, *, is_stopped: bool) -> Database:
     """Stop or start a database. ``finish_change`` is the next step."""
+    await operations.check_idle(context, name)
     existing = await lifecycle.get_database(context, name)
     database = replace(existing, is_stopped=is_stopped, is_stopped_to_convert=False)
-    if is_stopped:
-        await wait_for_backup(context, existing)
-    await lifecycle.apply_database(context, database, base=existing)
-    return database
+    return await store_change(context, Change(database=database, base=existing))
 
 
 async def finish_change(
@@ -176,7 +180,7 @@ async def finish_change(
     timeout_s: float | None = None,
     needs_all_members: bool = False,
 ) -> None:
-    """Wait until a database and its archiver run or have stopped, and update its backup job.
+    """Wait until a database and its archiver run or have stopped, and start the first backup of a Valkey.
 
     Unless ``needs_all_members`` is set, a member whose node is unavailable causes only a warning.
     """
@@ -185,7 +189,6 @@ async def finish_change(
         await _wait_for_members(context, database, timeout_s, needs_all=needs_all_members)
     elif waits and not database.is_stopped:
         await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
-    await apply_backups(context, database)
     if waits:
         await start_first_backup(context, database)
     if not waits or not definitions.has_archiver(database):
@@ -341,7 +344,7 @@ async def set_database_availability(
 ) -> DatabaseStatus:
     """Make a database highly available or single, and wait for that, as ``swarmctl db update --ha`` does.
 
-    The call can be repeated after an interruption. Raises NotFound, InvalidArgument, or FailedPrecondition.
+    The cluster finishes an interrupted call. Raises NotFound, InvalidArgument, or FailedPrecondition.
     """
     context = Context(client, CallbackReporter(progress))
     database = await run_update(context, name, Settings(is_highly_available=ha))

@@ -8,8 +8,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.records import Database, Engine, Operation
+from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore_sources
 from swarmbus.features.databases.workflows.status import DatabaseStatus
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
@@ -93,10 +92,7 @@ async def preview_promotion(context: Context, name: str, *, volume: str, replace
     candidate = (await _fetch_unchanged(context, SeenDatabase(name, volume))).definition
     status = await _fetch_unchanged(context, replaced)
     old = status.definition
-    promote.check_finished(candidate)
-    if not _is_interrupted_promotion(candidate, old):
-        await promote.check_replaceable(context, old)
-        await promote.check_candidate(context, candidate, old)
+    await promote.check_promotion(context, candidate, old)
     effects = (
         f"Restarts {old.name} with the data of {name}. It keeps its URL and password.",
         f"Keeps the current data and backups of {old.name} as a stopped database, so you can switch back.",
@@ -106,11 +102,6 @@ async def preview_promotion(context: Context, name: str, *, volume: str, replace
     warnings = (f"Disconnects {users}. Any change that {name} lacks will no longer be in {old.name}.",)
     arguments = ("db", "promote", name, f"--replace={old.name}")
     return Preview(f"Give {old.name} the data of {name}", arguments, (name, old.name), effects, warnings)
-
-
-def _is_interrupted_promotion(candidate: Database, old: Database) -> bool:
-    is_marked = candidate.unfinished is not None and candidate.unfinished.operation is Operation.PROMOTE
-    return is_marked and definitions.has_same_volumes(candidate.instance, old.instance)
 
 
 async def _fetch_unchanged(context: Context, seen: SeenDatabase) -> DatabaseStatus:

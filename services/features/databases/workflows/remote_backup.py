@@ -529,11 +529,15 @@ async def _ensure_job_image(context: Context, database: Database, job: Service) 
     If the upload fails, the job's image is returned, which may still be there.
     """
     try:
-        versions, major = ENGINE_VERSIONS[database.engine], database.instance.major_version
-        return await _ensure_restic(context, database.engine, major if major in versions else max(versions))
+        return await upload_job_runtime(context, database)
     except SwarmError as error:
         _warn(context, f"cannot upload the runtime of {job.name}: {error}")
         return job.spec.task.container.image
+
+
+async def upload_job_runtime(context: Context, database: Database) -> str:
+    versions, major = ENGINE_VERSIONS[database.engine], database.instance.major_version
+    return await _ensure_restic(context, database.engine, major if major in versions else max(versions))
 
 
 async def _ensure_restic(context: Context, engine: Engine, major_version: int) -> str:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.records import MEMBER_LABEL, REMOVING_LABEL, Database, Instance
-from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows import lifecycle, operations
 from swarmbus.features.databases.workflows.attached import fetch_requests, list_attached
 from swarmbus.features.databases.workflows.expiry import remove_expiry
 from swarmbus.features.databases.workflows.remote_backup import (
@@ -27,7 +27,13 @@ from swarmbus.features.databases.workflows.remote_backup import (
     remove_download,
     wait_for_backup,
 )
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+)
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Network, Secret, Service
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
@@ -35,9 +41,13 @@ from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.stored_operations import OperationScope
+from swarmbus.kit.model.value import Value
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
+from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.submission import run_operation
 
 RELEASE_WAIT_S: Final = 30.0
 """The time that stopped tasks get to release a volume or a network."""
@@ -78,25 +88,67 @@ async def check_removal(context: Context, database: Database, *, force: bool = F
             raise error
 
 
-async def remove_database(context: Context, name: str, *, force: bool = False, keep_volumes: bool = False) -> None:
+class Removal(Value, frozen=True, kw_only=True):
+    name: str
+    data_volume: str
+    """Empty if only the secrets or the network are left."""
+    force: bool = False
+
+
+async def remove_database(context: Context, name: str, *, force: bool = False) -> None:
     """Delete a database's services, volumes, secrets, and network. Remote backups remain.
 
     Raises NotFound, or FailedPrecondition if it is attached and ``force`` isn't set. Attached services keep its secret
-    and its network. A volume that another database has as its own is kept, and with ``keep_volumes``, all are.
+    and its network. A volume that another database has as its own is kept.
     """
-    database = await lifecycle.find_database(context, name)
-    if database is not None:
+    if (database := await lifecycle.find_database(context, name)) is not None:
         await check_removal(context, database, force=force)
-        await _remove_services_and_volumes(context, database, keep_volumes=keep_volumes)
-    leftovers = await list_leftovers(context, name)
-    if database is None and not leftovers:
+    elif not await list_leftovers(context, name):
         await lifecycle.get_database(context, name)  # Raises NotFound.
-    for each in leftovers:
+    volume = "" if database is None else database.instance.data_volume
+    await run_operation(context, REMOVAL, Removal(name=name, data_volume=volume, force=force))
+
+
+async def _remove(context: Context, removal: Removal, journal: Journal[None]) -> None:
+    if await lifecycle.find_service(context.client, removal.name) is not None:
+        database = await operations.get_confirmed(context, removal.name, removal.data_volume)
+        if not journal.is_forward_only:
+            await check_removal(context, database, force=removal.force)
+            await journal.save("deleting the data", None, forward_only=True)
+        await _remove_services_and_volumes(context, database, keep_volumes=False)
+    for each in await list_leftovers(context, removal.name):
         await remove_unless_used(context, each)
 
 
+REMOVAL: Final[OperationKind[Removal, None, None]] = OperationKind(
+    name="database.rm",
+    arguments=Removal,
+    checkpoint=type(None),
+    result=type(None),
+    describe=lambda removal: OperationScope(title=f"removal of database {removal.name}", subjects=(removal.name,)),
+    run=_remove,
+)
+
+
+async def find_same(context: Context, database: Database) -> Database | None:
+    """Return a database's stored definition, unless its name is unused or has other data."""
+    server = await lifecycle.find_service(context.client, database.name)
+    stored = None if server is None else definitions.read_database(server)
+    return stored if stored is not None and stored.instance.data_volume == database.instance.data_volume else None
+
+
+async def discard_database(context: Context, database: Database, *, keep_volumes: bool = False) -> None:
+    """Remove whatever exists of a database, as a step of an operation. Another service with its name is left alone."""
+    if (stored := await find_same(context, database)) is not None:
+        await _remove_services_and_volumes(context, stored, keep_volumes=keep_volumes)
+    if await lifecycle.find_service(context.client, database.name) is None:
+        for each in await list_leftovers(context, database.name):
+            if definitions.is_member(each, database):
+                await remove_unless_used(context, each)
+
+
 def drop_log_hint(error: Exception) -> None:
-    """Remove an error's hints after the server that failed was removed, because they refer to its service and logs."""
+    """Remove an error's hints if the server that failed is about to be removed, because they refer to its service and logs."""
     if isinstance(error, FailedPrecondition):
         error.__notes__ = []
 

@@ -6,27 +6,30 @@ waits, and removes the new database if it can't start.
 Invariants:
 
 - The source is never changed.
-- A new database is marked as unfinished until it has been verified. Only the same request continues it, so a repeated
-  command never reports an earlier, finished restore as its own.
+- A new database is marked as unfinished until it has been verified, so that no command attaches or promotes it.
+- No task of another stack mounts the source's archive. For a copy into another stack, a temporary server outside every
+  stack fills the new volume, which the receiving stack can't mount until that server is gone.
 - A copy of a confined database is confined, because its data can contain an operator's code.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from contextlib import suppress
-from typing import Final, NamedTuple
+from enum import StrEnum
+from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, task_output
-from swarmbus.features.databases.records import ArchiveOrigin, Database, Engine, Operation, RemoteBackup, Unfinished
+from swarmbus.features.databases.core.inheritance import inherit_settings
+from swarmbus.features.databases.records import Database, Engine, Operation, RemoteBackup, Unfinished
 from swarmbus.features.databases.task_contract import STATUS_FILE
-from swarmbus.features.databases.workflows import lifecycle, remote_backup
+from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
 from swarmbus.features.databases.workflows.expiry import record_expiry, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change
-from swarmbus.features.databases.workflows.promote import copy_settings
-from swarmbus.features.databases.workflows.removal import drop_log_hint, remove_database
+from swarmbus.features.databases.workflows.removal import drop_log_hint
 from swarmbus.features.databases.workflows.restore_sources import (
     RestoreSource,
     SourceRequest,
@@ -36,22 +39,22 @@ from swarmbus.features.databases.workflows.restore_sources import (
 )
 from swarmbus.kit.errors import (
     AlreadyExists,
+    Conflict,
     FailedPrecondition,
     InvalidArgument,
-    NotFound,
     PermissionDenied,
-    ResourceExhausted,
 )
+from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.submission import run_operation
 
 STATUS_WAIT_S: Final = 10.0
 POLL_S: Final = 0.5
 _ROUNDING_S: Final = 1.0
 """A time means the end of its second, so the current second is slightly in the future."""
-_REJECTIONS: Final = (FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted, AlreadyExists)
-"""The errors after which the outcome is known. After a lost connection, the new server may still finish."""
 
 
 class RestoreRequest(Value, frozen=True, kw_only=True):
@@ -68,10 +71,36 @@ class RestoreRequest(Value, frozen=True, kw_only=True):
     ttl_s: float | None = None
 
 
-class RestoreResult(NamedTuple):
+class RestoreResult(Value, frozen=True, kw_only=True):
     database: Database
     restored_to: float | None
     """The Unix time of the last transaction that was restored, or of Valkey's snapshot. None if it is unknown."""
+
+
+class Restore(operations.Prepared, frozen=True, kw_only=True):
+    """Without ``new``, the request can follow an active restore or fork, but changes nothing."""
+
+    request: RestoreRequest
+    is_fork: bool = False
+    new: Database | None = None
+    source: RestoreSource | None = None
+    """None if ``new`` is already stored, because a command of 0.4.0 or a cluster restore has left it unfinished."""
+    filler: Database | None = None
+    """The temporary server of a copy into another stack."""
+
+
+class _Stage(StrEnum):
+    """The values are stored."""
+
+    FETCH = "fetching the backup"
+    FILL = "restoring the data"
+    START = "starting the server"
+    FINISH = "starting the backups"
+
+
+class _Progress(Value, frozen=True, kw_only=True):
+    stage: _Stage = _Stage.FETCH
+    restored_to: float | None = None
 
 
 async def restore_database(context: Context, request: RestoreRequest) -> RestoreResult:
@@ -84,7 +113,7 @@ async def restore_database(context: Context, request: RestoreRequest) -> Restore
     pending = Unfinished(
         operation=Operation.RESTORE, other=request.source, at=request.at or "", instance=request.instance
     )
-    if (resumed := await _resume(context, request, pending)) is not None:
+    if (resumed := await _continue_earlier(context, request, pending)) is not None:
         return resumed
     wanted = SourceRequest(
         source=request.source,
@@ -96,18 +125,18 @@ async def restore_database(context: Context, request: RestoreRequest) -> Restore
     )
     found = await resolve_source(context, wanted)
     source = None if request.remote else await lifecycle.get_database(context, request.source)
-    return await _restore(context, await _plan(context, request, pending, source, found), found)
+    return await _submit(context, request, pending, source, found)
 
 
 async def fork_database(context: Context, request: RestoreRequest) -> RestoreResult:
     """Create a database with every transaction that another has committed so far."""
     pending = Unfinished(operation=Operation.FORK, other=request.source)
-    if (resumed := await _resume(context, request, pending)) is not None:
+    if (resumed := await _continue_earlier(context, request, pending)) is not None:
         return resumed
     source = await lifecycle.get_database(context, request.source)
     await _plan(context, request, pending, source)
     found = await resolve_fork(context, source, request.name)
-    return await _restore(context, await _plan(context, request, pending, source, found), found)
+    return await _submit(context, request, pending, source, found)
 
 
 async def _plan(
@@ -129,13 +158,17 @@ async def _plan(
         error = PermissionDenied(f"only admins can use --ttl outside a stack, and {request.name} would be in none")
         error.add_note(f"add `--stack STACK`, or omit --ttl and later run `swarmctl db rm {request.name}`")
         raise error
+    if source is not None and stack != source.stack and await context.get_permitted_stacks():
+        raise PermissionDenied(
+            f"cannot copy {source.name} out of its stack, because your access is limited: ask an admin"
+        )
     # A restore with --from is probably meant to replace the database that has the name now.
     original = source or await _find_namesake(context, request.source, stack)
     new = await lifecycle.new_database(
         context, request.name, engine, version, stack=stack, confine=confine, source=original
     )
     if source is not None:
-        new = copy_settings(source, new)
+        new = inherit_settings(source, new)
     if copy is not None:
         new = replace(new, extensions=copy.extensions)
     if request.ttl_s is not None:
@@ -149,8 +182,11 @@ async def _find_namesake(context: Context, name: str, stack: str) -> Database | 
     return next((x for x in databases if (x.name, x.stack) == (name, stack) and not x.is_confined), None)
 
 
-async def _resume(context: Context, request: RestoreRequest, pending: Unfinished) -> RestoreResult | None:
-    """Finish the database that the same request has started. Returns None if the name is free."""
+async def _continue_earlier(context: Context, request: RestoreRequest, pending: Unfinished) -> RestoreResult | None:
+    """Follow the same request, or finish the database that it has left without an operation. None if there is neither."""
+    restore = Restore(request=request, is_fork=pending.operation is Operation.FORK)
+    if await operations.find_active(context, request.name):
+        return await run_operation(context, RESTORE, restore)
     new = await lifecycle.find_database(context, request.name)
     if new is None:
         return None
@@ -160,52 +196,118 @@ async def _resume(context: Context, request: RestoreRequest, pending: Unfinished
         error.add_note(f"choose another name, or run `swarmctl db rm {new.name}`")
         raise error
     if new.engine is Engine.VALKEY and new.is_stopped:  # Its download may be incomplete, and its server has never run.
-        await _discard(context, new)
+        await removal.remove_database(context, new.name)
         return None
     context.output.print_to_stderr(f"continuing the {pending.operation} that an earlier command started, with its time")
-    return await _finish(context, new, None)
+    images = await operations.upload_server_image(context, new) | await operations.upload_job_image(context, new)
+    return await run_operation(context, RESTORE, replace(restore, new=replace(new, is_stopped=False), images=images))
 
 
-async def _restore_archive(context: Context, new: Database, origin: ArchiveOrigin) -> RestoreResult:
+async def _submit(
+    context: Context, request: RestoreRequest, pending: Unfinished, source: Database | None, found: RestoreSource
+) -> RestoreResult:
+    new, filler = await _plan(context, request, pending, source, found), None
+    images = await operations.upload_server_image(context, new) | await operations.upload_job_image(context, new)
+    # A remote copy doesn't record its stack, so with --from, every stack counts as another.
+    if found.origin is not None and new.stack and (source is None or source.stack != new.stack):
+        filler = await _plan_filler(context, new, confine=found.is_confined)
+        images |= await operations.upload_server_image(context, filler)
+    is_fork = pending.operation is Operation.FORK
+    restore = Restore(request=request, is_fork=is_fork, new=new, source=found, filler=filler, images=images)
+    return await run_operation(context, RESTORE, restore)
+
+
+async def _plan_filler(context: Context, new: Database, *, confine: bool) -> Database:
+    name = f"restore-{secrets.token_hex(4)}"  # Without an underscore, it and its download belong to no stack.
+    filler = await lifecycle.new_database(context, name, confine=confine, taken_ports=(new.port,))
+    instance = replace(new.instance, archive_volume="")
+    return replace(inherit_settings(new, filler), instance=instance, unfinished=new.unfinished)
+
+
+# -- the operation
+
+
+async def _restore(context: Context, restore: Restore, journal: Journal[_Progress]) -> RestoreResult:
+    if (new := restore.new) is None:
+        raise Conflict(f"another command has just changed database {restore.request.name}: check it, and try again")
+    filler, source, progress = restore.filler or new, restore.source, journal.checkpoint or _Progress()
+
+    async def advance(stage: _Stage, restored_to: float | None) -> _Progress:
+        saved = _Progress(stage=stage, restored_to=restored_to)
+        await journal.save(stage.value, saved, forward_only=stage is _Stage.FINISH)
+        return saved
+
+    if journal.checkpoint is None:
+        if source is not None and await lifecycle.find_service(context.client, new.name):
+            raise AlreadyExists(f"database {new.name} already exists")
+        await advance(_Stage.FETCH, None)
+    if progress.stage is _Stage.FETCH:
+        if source is not None:
+            await _store_filler(context, new, filler, source)
+        progress = await advance(_Stage.FILL, None if source is None else source.copied_at)
+    if progress.stage is _Stage.FILL:
+        await _start_server(context, filler)
+        is_postgres = new.engine is Engine.POSTGRES
+        restored_to = await _read_restored_time(context, filler) if is_postgres else progress.restored_to
+        progress = await advance(_Stage.START, restored_to)
+    if progress.stage is _Stage.START:
+        if restore.filler is not None:
+            await removal.discard_database(context, filler, keep_volumes=True)
+        await _start_server(context, new)  # This restarts a server that still mounts the archive.
+        progress = await advance(_Stage.FINISH, progress.restored_to)
+    with operations.abandon_on_failure(journal):
+        await _remove_download(context, new.name)
+        stored = await lifecycle.reread_database(context, new)
+        new = replace(stored, unfinished=None)
+        await lifecycle.apply_database(context, new, base=stored)
+        await remote_backup.apply_backups(context, new)
+        await finish_change(context, new)
+    return RestoreResult(database=new, restored_to=progress.restored_to)
+
+
+async def _store_filler(context: Context, new: Database, filler: Database, source: RestoreSource) -> None:
+    """Fetch the backup, and store the server that opens it, without starting that server."""
+    stopped, download = replace(filler, is_stopped=True), definitions.get_download_volume(filler.name)
+    if source.origin is None:  # Valkey's download is its data volume, which needs an owner first.
+        await record_expiry(context, new)
+        await lifecycle.apply_database(context, stopped)
+        await fetch_source(context, source, filler, download)
+        return
+    if await removal.find_same(context, filler) is None:
+        await lifecycle.apply_database(context, stopped, await fetch_source(context, source, filler, download))
+    # The record reveals the new volume's name to its stack, so the filler must have claimed the volume.
     await record_expiry(context, new)
     context.output.print_to_stderr(f"restoring the archive as {new.name}")
-    return await _finish(context, new, origin)
 
 
-async def _finish(context: Context, new: Database, origin: ArchiveOrigin | None) -> RestoreResult:
-    """Start a new database and wait for it, or remove it if it fails."""
-    context.output.on_interrupt = f"the cluster continues to restore {new.name}: run this command again to finish"
+async def _start_server(context: Context, database: Database) -> None:
+    server = await lifecycle.find_service(context.client, database.name)
+    archive = "" if server is None else definitions.find_source_mount(server.spec)
+    node_id = await lifecycle.find_volume_node(context, archive) if archive else None
+    await lifecycle.apply_database(context, database, server_node=node_id, base=database)
     try:
-        node_id = None if origin is None else await lifecycle.find_volume_node(context, origin.archive_volume)
-        await lifecycle.apply_database(context, replace(new, is_stopped=False), origin, server_node=node_id, base=new)
-        await lifecycle.wait_for_service(context, new.name)
-    except _REJECTIONS as error:
-        server = await lifecycle.find_service(context.client, new.name)
-        # A server that has run may have accepted writes since an interrupted command.
-        if origin is not None or (server is not None and definitions.read_origin(server.spec)):
-            await _discard(context, new)
-            drop_log_hint(error)
+        await operations.wait_until_filled(context, database)
+    except FailedPrecondition as error:
+        drop_log_hint(error)
         raise
-    restored_to = await _read_restored_time(context, new) if new.engine is Engine.POSTGRES else None
-    await lifecycle.wait_until_ready(context, new)
-    await _remove_download(context, new.name)
-    stored = await lifecycle.reread_database(context, new)
-    new = replace(stored, unfinished=None)
-    await lifecycle.apply_database(context, new, base=stored)
-    await finish_change(context, new)
-    context.output.on_interrupt = ""
-    return RestoreResult(new, restored_to)
 
 
-async def _discard(context: Context, new: Database) -> None:
-    stored = await lifecycle.find_database(context, new.name)
-    if stored is None:
-        await remove_expiry(context, new)
-        await _remove_download(context, new.name)
-    if stored is None or stored.instance == new.instance:  # Another command may have taken the name.
-        with suppress(NotFound):
-            await remove_database(context, new.name, force=True)
-    context.output.on_interrupt = ""
+async def _undo(context: Context, restore: Restore, journal: Journal[_Progress]) -> None:
+    if (new := restore.new) is None or journal.checkpoint is None:
+        return
+    server = await lifecycle.find_service(context.client, new.name)
+    # A server that an earlier command has left running may have accepted writes since.
+    has_run = server is not None and not (definitions.read_origin(server.spec) or definitions.is_being_removed(server))
+    if restore.source is None and has_run:
+        return
+    for each in filter(None, (restore.filler, new)):
+        await removal.discard_database(context, each)
+        if await lifecycle.find_service(context.client, each.name) is None:
+            await remove_expiry(context, each)
+            await _remove_download(context, each.name)
+    volume = new.instance.data_volume
+    if restore.filler and not definitions.find_database_by_volume(await context.client.services.list(), volume):
+        await removal.remove_volume(context, volume)
 
 
 async def _read_restored_time(context: Context, new: Database) -> float | None:
@@ -226,20 +328,27 @@ async def _read_restored_time(context: Context, new: Database) -> float | None:
     return None
 
 
-async def _restore(context: Context, new: Database, found: RestoreSource) -> RestoreResult:
-    download = definitions.get_download_volume(new.name)
-    if new.engine is Engine.POSTGRES and (origin := await fetch_source(context, found, new, download)):
-        return await _restore_archive(context, new, origin)
-    # The database is stored first, so that the downloaded volume has an owner if the command is interrupted.
-    await record_expiry(context, new)
-    try:
-        await lifecycle.apply_database(context, replace(new, is_stopped=True))
-        await fetch_source(context, found, new, download)
-    except _REJECTIONS:
-        await _discard(context, new)
-        raise
-    return (await _finish(context, new, None))._replace(restored_to=found.copied_at)
-
-
 async def _remove_download(context: Context, name: str) -> None:
     await remote_backup.remove_download(context, definitions.get_download_volume(name))
+
+
+def _describe(restore: Restore) -> OperationScope:
+    names = tuple(each.name for each in (restore.new, restore.filler) if each) or (restore.request.name,)
+    return OperationScope(
+        title=f"{'fork' if restore.is_fork else 'restore'} of {restore.request.source} as database {names[0]}",
+        subjects=names,
+        stack="" if restore.new is None else restore.new.stack,
+        timeout_s=operations.COPY_TIMEOUT_S,
+        request_key=operations.hash_request(restore.request, restore.is_fork),
+    )
+
+
+RESTORE: Final = OperationKind(
+    name="database.restore",
+    arguments=Restore,
+    checkpoint=_Progress,
+    result=RestoreResult,
+    describe=_describe,
+    run=operations.with_images(_restore),
+    undo=_undo,
+)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
 import msgspec
@@ -33,6 +35,25 @@ from swarmbus.operations.images.runtime_upload import check_runtime_nodes, uploa
 from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
 
 _UPDATE_HINT: Final = "as an admin, run `swarmctl db update-engines`"
+
+Images = dict[str, str]
+"""The values of ``container.image``, by their stack and runtimes."""
+_KNOWN_IMAGES: Final = ContextVar[Images | None]("known runtime images", default=None)
+_MAY_DOWNLOAD: Final = ContextVar("may download packages", default=True)
+
+
+@contextmanager
+def reuse_images(images: Images, *, may_download: bool) -> Iterator[Images]:
+    """Make ``ensure_runtime_image`` return these images, and add the ones that it uploads.
+
+    A command passes its uploads to the leader this way, because the leader's release can have other locks.
+    """
+    known, allowed = _KNOWN_IMAGES.set(images), _MAY_DOWNLOAD.set(may_download and _MAY_DOWNLOAD.get())
+    try:
+        yield images
+    finally:
+        _KNOWN_IMAGES.reset(known)
+        _MAY_DOWNLOAD.reset(allowed)
 
 
 def name_stored_lock(engine: Engine, major_version: int) -> str:
@@ -106,13 +127,18 @@ async def keeps_newer_runtime(context: Context, database: Database, server: Serv
     return bool(lost)
 
 
+def choose_runtimes(database: Database, origin: Origin | None) -> RuntimeChoices:
+    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
+    if isinstance(origin, UpgradeOrigin):
+        runtimes[PREVIOUS_RUNTIME] = (database.engine, origin.major_version)
+    return runtimes
+
+
 async def ensure_database_image(
     context: Context, database: Database, origin: Origin | None
 ) -> tuple[str, tuple[str, ...]]:
     """Return the image of a database's lock, and its architectures. Warns if the data has had a newer runtime."""
-    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
-    if isinstance(origin, UpgradeOrigin):
-        runtimes[PREVIOUS_RUNTIME] = (database.engine, origin.major_version)
+    runtimes = choose_runtimes(database, origin)
     stored = await fetch_stored_locks(context)
     architectures = tuple(build_runtime_image(runtimes, stored).runtimes)
     volumes = {*definitions.list_instance_volumes(database.instance), definitions.get_source_volume(origin)}
@@ -152,6 +178,15 @@ async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack
     Only the packages that the cluster lacks are downloaded and uploaded. ``stack`` selects that stack's part of the
     image store, whose images run only confined. If it is empty, the cluster's own store is used, which needs an admin.
     """
+    if (known := _KNOWN_IMAGES.get()) is None:
+        return await _upload_runtimes(context, runtimes, stack)
+    key = ",".join((stack, *(f"{name}={engine}:{major}" for name, (engine, major) in sorted(runtimes.items()))))
+    if key not in known:
+        known[key] = await _upload_runtimes(context, runtimes, stack)
+    return known[key]
+
+
+async def _upload_runtimes(context: Context, runtimes: RuntimeChoices, stack: str) -> str:
     stored = await fetch_stored_locks(context)
     image = build_runtime_image(runtimes, stored)
     title = name_runtime_image(runtimes, stored).rpartition("/")[2].partition("_")[0]
@@ -161,6 +196,8 @@ async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack
 
     async def fetch_packages(held: Container[str]) -> None:
         missing = [locked[each.digest] for each in image.list_packages() if each.digest not in held]
+        if missing and not _MAY_DOWNLOAD.get():
+            raise FailedPrecondition(f"the cluster lacks the runtime {title}: `swarmctl db update NAME` uploads it")
         await download_packages(missing, title, context.output.print_to_stderr)
         if (size_bytes := sum(each.size_bytes for each in missing)) >= MEGABYTE:
             context.output.print_to_stderr(f"uploading {title} to the cluster ({size_bytes / MEGABYTE:.0f} MB)")

@@ -30,8 +30,9 @@ from swarmbus.features.databases.core.declarations import (
 from swarmbus.features.databases.core.placement import list_architectures
 from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine
 from swarmbus.features.databases.runtimes.catalog import StoredLocks
-from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup
+from swarmbus.features.databases.workflows import lifecycle, management, remote_backup
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
+from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database
 from swarmbus.features.databases.workflows.runtimes import (
     fetch_stored_locks,
     find_update,
@@ -475,11 +476,11 @@ def list_written_objects(
 async def _apply_step(context: Context, step: _Step) -> Database:
     """Store a database, and return its definition."""
     old, new = step.old, step.new
-    if old is not None and old.instance == new.instance and step.converts == definitions.is_converting(new):
-        return await availability.apply_change(context, new, old, refresh_runtime=step.refreshes_runtime)
-    origin = EmptyOrigin() if old is None else None
-    await lifecycle.apply_database(context, new, origin, refresh_runtime=step.refreshes_runtime, base=old)
-    return await availability.apply_change(context, new, new) if step.converts else new
+    if old is None:
+        return await store_new_database(context, new)
+    converts = step.converts == definitions.is_converting(new)
+    change = Change(database=new, base=old, converts=converts, refreshes_runtime=step.refreshes_runtime)
+    return await store_change(context, change)
 
 
 async def _apply_steps(

@@ -26,6 +26,7 @@ from swarmbus.features.databases.task_contract import (
     Period,
 )
 from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
+from swarmbus.features.databases.workflows.operations import list_operations
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, find_update, get_locked_versions
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
@@ -36,6 +37,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
+from swarmbus.kit.model.stored_operations import StoredOperation
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -107,6 +109,7 @@ class _Cluster(Value, frozen=True, kw_only=True):
     issues: Sequence[Issue]
     requests: Requests
     locks: StoredLocks = {}
+    operations: Sequence[StoredOperation] = ()
 
 
 async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStatus, ...]:
@@ -140,6 +143,7 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
         issues=await client.issues.list(),
         requests=await fetch_requests(context),
         locks=await fetch_stored_locks(context),
+        operations=await list_operations(context),
     )
     return tuple(_build_status(cluster, server, database) for server, database in servers)
 
@@ -181,7 +185,9 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
     )
     warnings = [each.text + (f": {each.remedy}" if each.remedy else "") for each in issues]
     unfinished = describe_unfinished(database, filter(None, map(definitions.read_database, cluster.services)))
-    if unfinished and not any(unfinished in each.text for each in cluster.issues):
+    if active := [x for x in cluster.operations if x.state.is_active and database.name in x.scope.subjects]:
+        warnings += (each.describe_progress() for each in active if each.scope.subjects[0] == database.name)
+    elif unfinished and not any(unfinished in each.text for each in cluster.issues):
         warnings.append(unfinished)
     if copied is not None and copied.backup_state:
         warnings.append(

@@ -1,0 +1,158 @@
+"""The stored operations that create a database, and that update, convert, start, or stop one.
+
+They finish when every object is stored. The command then waits for the tasks without a lock, so that a server that
+can't start never blocks the update that fixes it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
+from swarmbus.features.databases.workflows import availability, lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.runtimes import Images, keeps_newer_runtime
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.stored_operations import OperationScope
+from swarmbus.operations.context import Context
+from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.submission import run_operation
+
+
+class Creation(operations.Prepared, frozen=True, kw_only=True):
+    database: Database
+
+
+class Change(operations.Prepared, frozen=True, kw_only=True):
+    database: Database
+    base: Database
+    """The definition from which ``database`` was derived."""
+    converts: bool = False
+    """Whether the database also gains or loses its standbys, if its definition requires that."""
+    refreshes_runtime: bool = False
+    allows_downgrade: bool = False
+
+
+async def store_new_database(context: Context, database: Database) -> Database:
+    """Create an empty database, and return its definition. ``finish_change`` is the next step."""
+    images = await operations.upload_server_image(context, database)
+    images |= await operations.upload_job_image(context, database)
+    return await run_operation(context, CREATION, Creation(database=database, images=images))
+
+
+async def store_change(context: Context, change: Change) -> Database:
+    """Change a database, and return its definition. ``finish_change`` is the next step."""
+    database, images = change.database, Images()
+    await operations.check_idle(context, database.name)
+    server = await context.client.services.get(database.name)
+    needs_image = change.refreshes_runtime or (change.converts and definitions.is_converting(database))
+    if needs_image and not change.allows_downgrade and await keeps_newer_runtime(context, database, server):
+        needs_image, change = False, replace(change, refreshes_runtime=False)
+    if needs_image or change.allows_downgrade or definitions.find_source_mount(server.spec):
+        images |= await operations.upload_server_image(context, database)
+    is_new_job = database.remote_backup != change.base.remote_backup
+    images |= await operations.upload_job_image(context, database, is_required=is_new_job)
+    return await run_operation(context, CHANGE, replace(change, images=images))
+
+
+async def _create(context: Context, creation: Creation, journal: Journal[None]) -> Database:
+    database = creation.database
+    await lifecycle.apply_database(context, database, EmptyOrigin())
+    if database.engine is Engine.VALKEY:  # Its backups belong on another node.
+        await lifecycle.wait_for_server_node(context, database)
+    await remote_backup.apply_backups(context, database)
+    return await lifecycle.get_database(context, database.name)
+
+
+async def _undo_creation(context: Context, creation: Creation, journal: Journal[None]) -> None:
+    new = creation.database
+    server = await lifecycle.find_service(context.client, new.name)
+    if server is None or definitions.read_origin(server.spec) or definitions.is_being_removed(server):
+        await removal.discard_database(context, new)
+    elif (stored := definitions.read_database(server)) is not None and stored.instance == new.instance:
+        journal.warn(f"{new.name} remains, because its server has run: `swarmctl db rm {new.name}` deletes it")
+        await _complete_objects(context, stored, journal)
+
+
+async def _change(context: Context, change: Change, journal: Journal[Database]) -> Database:
+    database, base = change.database, change.base
+    if journal.checkpoint is None:
+        await journal.save("storing the definition", await lifecycle.reread_database(context, base))
+    current = await operations.get_confirmed(context, base.name, base.instance.data_volume)
+    if current.instance != base.instance:  # An earlier attempt has stored the settings with the new instance.
+        database = base = current
+    if database.is_stopped:
+        await remote_backup.wait_for_backup(context, current)
+    if change.allows_downgrade:
+        await lifecycle.apply_database(context, current, refresh_runtime=True, allows_downgrade=True, base=current)
+    # A preview's database gets its archive first, because a conversion keeps the volumes.
+    if not change.converts or database.instance != base.instance:
+        await lifecycle.apply_database(context, database, refresh_runtime=change.refreshes_runtime, base=base)
+        base = database
+    if change.converts:
+        await availability.apply_change(context, database, base, refresh_runtime=change.refreshes_runtime)
+    await remote_backup.apply_backups(context, database)
+    return await lifecycle.get_database(context, database.name)
+
+
+async def _undo_change(context: Context, change: Change, journal: Journal[Database]) -> None:
+    """Start the members that a conversion has stopped. A stored definition stays, because data may depend on it."""
+    if (before := journal.checkpoint) is None or (current := await removal.find_same(context, before)) is None:
+        return
+    if current.instance == before.instance and definitions.is_converting(current) and current != before:
+        is_stopped = current.is_stopped and not current.is_stopped_to_convert
+        members = replace(
+            current, is_stopped=is_stopped, is_stopped_to_convert=False, is_highly_available=before.is_highly_available
+        )
+        await lifecycle.apply_database(context, members, base=current)
+        current = members
+    if replace(current, terms=before.terms) != before:
+        journal.warn(f"{current.name} keeps the change, because its server already has it")
+    await _complete_objects(context, current, journal)
+
+
+async def _complete_objects(context: Context, database: Database, journal: Journal[Any]) -> None:
+    """Make the archiver and the backup job match a stored definition."""
+    try:
+        await lifecycle.apply_database(context, database, base=database)
+        await remote_backup.apply_backups(context, database)
+    except SwarmError as error:
+        if not operations.is_lasting(error):
+            raise
+        journal.warn(f"{database.name} may be incomplete: run `swarmctl why {database.name}`")
+
+
+def _describe(noun: str, database: Database, timeout_s: float = 3600.0) -> OperationScope:
+    title = f"{noun} of database {database.name}"
+    return OperationScope(title=title, subjects=(database.name,), stack=database.stack, timeout_s=timeout_s)
+
+
+def _describe_change(change: Change) -> OperationScope:
+    new = change.database
+    if change.converts and definitions.is_converting(new):
+        return _describe("conversion", new, operations.COPY_TIMEOUT_S)
+    if new.is_stopped != change.base.is_stopped:
+        return _describe("shutdown" if new.is_stopped else "start", new)
+    return _describe("update", new)
+
+
+CREATION: Final[OperationKind[Creation, None, Database]] = OperationKind(
+    name=operations.CREATION_KIND,
+    arguments=Creation,
+    checkpoint=type(None),
+    result=Database,
+    describe=lambda creation: _describe("creation", creation.database),
+    run=operations.with_images(_create),
+    undo=operations.with_images(_undo_creation),
+)
+CHANGE: Final = OperationKind(
+    name="database.update",
+    arguments=Change,
+    checkpoint=Database,
+    result=Database,
+    describe=_describe_change,
+    run=operations.with_images(_change),
+    undo=operations.with_images(_undo_change),
+)
