@@ -24,6 +24,8 @@ MEMBER_LABEL: Final = "swarmbus.database.name"
 """The label of each of a database's objects, with the database's name."""
 ORIGIN_LABEL: Final = "swarmbus.database.origin"
 """The label of a server service that has its ``Origin`` as JSON. Removing it restarts no task."""
+CONFIGURATION_LABEL: Final = "swarmbus.database.configuration"
+"""The label of a server service that has its ``Configuration`` as JSON, which follows from the definition."""
 REMOTE_BACKUP_LABEL: Final = "swarmbus.database.remote-backup"
 """The label of a server service that has its ``RemoteBackup`` as JSON. Unlike the definition, only admins can write it."""
 FIRST_NODE_LABEL: Final = "swarmbus.database.first-node"
@@ -127,6 +129,15 @@ class Role(Value, frozen=True, kw_only=True):
     access: Access
     salt: str = ""
     """The server derives the password from this and from one of the database's secrets, so a copy has another."""
+
+
+class Configuration(Value, frozen=True, kw_only=True):
+    """The fields of a ``Database`` whose change restarts no task."""
+
+    roles: dict[str, Role] = {}
+    settings: dict[str, str] = {}
+    locale: str = ""
+    next_password_hash: str = ""
 
 
 class Database(Value, frozen=True, kw_only=True):

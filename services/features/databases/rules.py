@@ -10,6 +10,7 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON
 from swarmbus.features.databases.core.first_start import restore_without_origin
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
+    CONFIGURATION_LABEL,
     DEFINITION_LABEL,
     FIRST_NODE_LABEL,
     MEMBER_LABEL,
@@ -25,6 +26,7 @@ PART: Final = RulesPart(
     reserved_labels={
         **dict.fromkeys((DEFINITION_LABEL, FIRST_NODE_LABEL, ORIGIN_LABEL, REMOVING_LABEL), ON_SERVICES),
         MEMBER_LABEL: LabelPermissions(set_on=_MEMBERS, removable=True),
+        CONFIGURATION_LABEL: ON_SERVICES,
         ADMIN_LABEL: REMOVABLE,
         REMOTE_BACKUP_LABEL: ADMINS_ONLY,
     },

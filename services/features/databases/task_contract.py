@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.records import HISTORY_DAYS, Engine
+from swarmbus.features.databases.records import HISTORY_DAYS, Configuration, Engine
 from swarmbus.kit.model.specs import HealthCheck
 from swarmbus.kit.model.value import Value
 
@@ -21,6 +21,8 @@ SETTINGS_VARIABLE: Final = "SWARMBUS_DATABASE"
 """Has ``ServerSettings`` or ``ArchiverSettings`` as JSON."""
 ORIGIN_VARIABLE: Final = "SWARMBUS_DATABASE_ORIGIN"
 """Has the server's ``Origin`` as JSON. It is empty or unset if the data must exist."""
+CONFIGURATION_VARIABLE: Final = "SWARMBUS_DATABASE_CONFIGURATION"
+"""Has the ``Configuration`` with which a server's task was created, as JSON. It is empty or unset for the default."""
 DATA_VARIABLE: Final = "SWARMBUS_DATABASE_DATA"
 """The path of the server's volume."""
 ARCHIVE_VARIABLE: Final = "SWARMBUS_DATABASE_ARCHIVE"
@@ -39,7 +41,10 @@ PREVIOUS_RUNTIME: Final = "previous"
 """The name of the runtime with the old major version during an upgrade."""
 
 APP_PASSWORD_FILE: Final = "app-password"
-"""The name of a secret's file. A server sets its passwords from these files at each start."""
+"""The name of a secret's file. A server sets its passwords from these files at each start.
+
+After a rotation, the file with this name in ``RUN_DIRECTORY`` takes precedence.
+"""
 ARCHIVER_PASSWORD_FILE: Final = "archiver-password"
 MEMBER_PASSWORD_FILE: Final = "member-password"
 """The password with which members replicate, rewind, and call each other's Patroni."""
@@ -95,6 +100,16 @@ class Program(StrEnum):
     """The archiver's main process."""
     SQL = "sql"
     """In the server's task: runs psql or valkey-cli with the remaining arguments, as applications connect."""
+    CONFIGURE = "configure"
+    """In any server's task: applies the ``ConfigurationChange`` on standard input. A rejected one changes nothing."""
+    PASSWORD = "password"
+    """In the server's task: prints the password of the additional role in the next argument."""
+    SESSIONS = "sessions"
+    """In the server's task: prints the clients' sessions as a JSON list of objects."""
+    SLOW_QUERIES = "slow-queries"
+    """In the server's task: prints the slowest queries in that form. The argument ``reset`` then clears them."""
+    END_SESSION = "end-session"
+    """In the server's task: ends the client's session whose ID is the next argument."""
     POSITION = "position"
     """In the server's task: commits a transaction, and prints a WAL position that includes all earlier commits."""
     EXPORT = "export"
@@ -156,6 +171,16 @@ class ServerSettings(Value, frozen=True, kw_only=True):
     former_generation: str = ""
     members: tuple[MemberAddress, ...] = ()
     """In the order of the slots."""
+    start_settings: dict[str, str] = {}
+    """The user's settings that the engine reads only when it starts."""
+
+
+class ConfigurationChange(Value, frozen=True, kw_only=True):
+    configuration: Configuration
+    next_password: str = ""
+    """The password that a rotation introduces."""
+    adopted_hash: str = ""
+    """At the end of a rotation, the hash of the password that replaces the application's."""
 
 
 class ArchiverSettings(Value, frozen=True, kw_only=True):

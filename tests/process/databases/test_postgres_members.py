@@ -19,7 +19,7 @@ from swarmbus.features.databases.core.member_record import (
 )
 from swarmbus.features.databases.core.task_output import parse_connections
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
-from swarmbus.features.databases.programs.server.postgres_setup import build_verifier
+from swarmbus.features.databases.programs.server.postgres_logins import build_verifier
 from swarmbus.features.databases.records import EmptyOrigin
 from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,

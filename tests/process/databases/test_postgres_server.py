@@ -113,6 +113,8 @@ def test_health_check_and_archiver_work_when_connections_are_used_up(shared: Dat
         )
         assert b"remaining connection slots" in script.stdout.readline()
         assert shared.is_healthy()
+        assert shared.run_program("sql", "-Atc", "select user, current_setting('is_superuser')") == b"app|off\n"
+        assert b"FATAL" in shared.run(*PROGRAM, "sql", "-w", stdin=b"\\connect - postgres").stderr
         assert shared.query("select 1", **ARCHIVER) == "1"
     wait_until(lambda: shared.connect("select 1").returncode == 0, "a free connection")
 

@@ -17,7 +17,7 @@ import msgspec
 
 from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.features.databases import task_contract as contract
-from swarmbus.features.databases.records import EmptyOrigin, Engine, Origin
+from swarmbus.features.databases.records import Configuration, EmptyOrigin, Engine, Origin
 from swarmbus.kit.model.workloads.task_reports import StatusReport, decode_status_report
 from swarmbus.kit.runtime.files import read_text_or_empty
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
@@ -118,6 +118,15 @@ class DatabaseServer:
         result = self.run(*PROGRAM, *arguments, stdin=stdin)
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout
+
+    def configure(self, next_password: str = "", adopted_hash: str = "", **fields: object) -> None:
+        """Change the configuration of the running server, and of its later tasks."""
+        wanted = Configuration(**fields)
+        change = contract.ConfigurationChange(
+            configuration=wanted, next_password=next_password, adopted_hash=adopted_hash
+        )
+        self.run_program("configure", stdin=msgspec.json.encode(change))
+        self.variables[contract.CONFIGURATION_VARIABLE] = msgspec.json.encode(wanted).decode()
 
     def fail_program(self, *arguments: str, stdin: bytes = b"", origin: Origin | None = None) -> tuple[int, str]:
         """Run a program that must fail, and return its exit code and its last line."""

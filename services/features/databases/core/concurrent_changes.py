@@ -18,6 +18,11 @@ _SETTINGS: Final = (
     "memory_bytes",
     "constraints",
     "history_days",
+    "roles",
+    "settings",
+    "is_reloadable",
+    "alternates_logins",
+    "next_password_hash",
     "remote_backup",
 )
 

@@ -69,6 +69,7 @@ _DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]+{_DATA_SUFFIX}")
 _NEW_DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]{{8}}{_DATA_SUFFIX}")
 _MEMBER_VOLUME: Final = re.compile(rf"(?P<data>.+{_DATA_SUFFIX})-[2-{MEMBERS}]")
 _OPTIONAL_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{0,64}")
+_OPTIONAL_HASH: Final = re.compile(r"([0-9a-f]{64})?")
 _OPTIONAL_NAME: Final = re.compile(r"[A-Za-z0-9_.-]*")
 
 
@@ -338,6 +339,10 @@ def _find_malformed_setting(database: Database) -> str:
         == count_member_ports(database),
         "memory_bytes": database.memory_bytes >= 0,
         "extensions": all(map(is_extension_name, database.extensions)),
+        "roles": all(_OPTIONAL_TOKEN.fullmatch(x) for name, role in database.roles.items() for x in (name, role.salt)),
+        "settings": all(_OPTIONAL_NAME.fullmatch(name) and x.isprintable() for name, x in database.settings.items()),
+        "locale": _OPTIONAL_NAME.fullmatch(database.locale),
+        "next_password_hash": _OPTIONAL_HASH.fullmatch(database.next_password_hash),
         "constraints": all(each.isprintable() for each in database.constraints),
         "unfinished": pending is None or (pending.other.isprintable() and _OPTIONAL_NAME.fullmatch(pending.retired)),
     }

@@ -16,6 +16,7 @@ from swarmbus.features.databases.core.server_tuning import (
     MIB,
     choose_connection_limit,
 )
+from swarmbus.features.databases.core.settings import START_SETTINGS
 from swarmbus.features.databases.records import ARCHIVE_SLOT, SUPERUSER
 from swarmbus.features.databases.task_contract import LEASE_S, ServerSettings
 from swarmbus.kit.model.value import Value
@@ -23,7 +24,7 @@ from swarmbus.kit.model.value import Value
 API_USER: Final = "member"
 WAL_LIMIT_FILE: Final = "postgresql.base.conf"
 """The file in the data directory that Patroni's ``postgresql.conf`` includes."""
-_SET_ELSEWHERE: Final = frozenset({"max_connections", "wal_level", "wal_keep_size", "synchronous_standby_names"})
+_SET_ELSEWHERE: Final = frozenset({*START_SETTINGS, "wal_level", "wal_keep_size", "synchronous_standby_names"})
 _CONNECTIONS_WITHOUT_MEMORY_LIMIT: Final = 200
 
 
@@ -130,6 +131,11 @@ def _build_dynamic_config(settings: ServerSettings, tuning: Mapping[str, str]) -
         "member_slots_ttl": 0,
         "slots": {name: {"type": "physical"} for name in slots},
         "postgresql": {
-            "parameters": {"max_connections": connections, "wal_level": "replica", "wal_keep_size": f"{retained_mib}MB"}
+            "parameters": {
+                "max_connections": connections,
+                "wal_level": "replica",
+                "wal_keep_size": f"{retained_mib}MB",
+                **{name: int(text) for name, text in settings.start_settings.items()},
+            }
         },
     }

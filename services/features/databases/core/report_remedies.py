@@ -14,6 +14,10 @@ class ReportRemedies(NamedTuple):
     failed_test: Remedy
     failed_storage: Remedy
     retained_wal: Remedy
+    connections: Remedy
+    long_transaction: Remedy
+    wraparound: Remedy
+    configuration: Remedy
 
 
 def build_report_remedies(name: str) -> ReportRemedies:
@@ -21,7 +25,19 @@ def build_report_remedies(name: str) -> ReportRemedies:
     logs = suggest("see ", swarmctl("service logs", archiver))
     retry = suggest("the archiver retries automatically; ", logs)
     export = swarmctl("db export", name, "-o", Placeholder("FILE"))
+    sessions = suggest(
+        "list the sessions with ",
+        swarmctl("db sessions", name),
+        ", and end one with ",
+        swarmctl("db sessions", name, "--end", Placeholder("ID")),
+    )
     return ReportRemedies(
+        connections=suggest("reduce the applications' connection pools; ", sessions),
+        long_transaction=sessions,
+        wraparound=suggest(
+            "end the oldest transactions, and run ", swarmctl("db connect", name, "--", "-c", "VACUUM"), "; ", sessions
+        ),
+        configuration=suggest("correct it with ", swarmctl("db update", name), " and --set, --unset, or --role-rm"),
         mismatch=suggest(
             "run ",
             swarmctl("db restore", name, "--as", Placeholder("NEW")),

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from swarmbus.features.databases.core.logins import LOGIN_GROUP, hash_password
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, ARCHIVER_ROLE, SUPERUSER
 from swarmbus.kit.model.syntax.value_parsing import format_size
@@ -22,10 +22,15 @@ CLIENT_AUTHENTICATION: Final = f"""\
 # swarmbus replaces this file at each start. Only the server's task can reach the Unix socket.
 local all {SUPERUSER},{APP_ROLE},{READER_ROLE} trust
 local replication {SUPERUSER} trust
-host {APP_DATABASE} {APP_ROLE} all scram-sha-256
+host {APP_DATABASE} {APP_ROLE},+{LOGIN_GROUP} all scram-sha-256
 host postgres,replication {ARCHIVER_ROLE} all scram-sha-256
 """
 """The contents of ``pg_hba.conf``."""
+CONNECTIONS_MAX: Final = 500
+"""The highest limit that follows from a server's memory."""
+_LONG_TRANSACTION_S: Final = 3600
+_OLD_TRANSACTION_ID_AGE: Final = 1_000_000_000
+"""Autovacuum starts to freeze rows at a fifth of this age, and PostgreSQL rejects writes at about twice this age."""
 _SHARED_MEMORY_MIN_BYTES: Final = 256 * MIB
 _RETAINED_WAL_MIN_BYTES: Final = 64 * MIB
 
@@ -43,7 +48,7 @@ def choose_memory_bytes(limit_bytes: int, host_bytes: int) -> int:
 
 
 def choose_connection_limit(memory_bytes: int) -> int:
-    return _clamp(memory_bytes // (20 * MIB), 100, 500)
+    return _clamp(memory_bytes // (20 * MIB), 100, CONNECTIONS_MAX)
 
 
 def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: int) -> dict[str, str]:
@@ -63,8 +68,8 @@ def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: 
     return {
         **{name: f"{size // MIB}MB" for name, size in sizes.items()},
         "max_connections": str(connections),
-        # An application that uses up the connections must not stop the backups.
-        "reserved_connections": "3",
+        # An application that uses up the connections must not stop the backups or ``db connect``.
+        "reserved_connections": "5",
         # Parallel queries fail if /dev/shm is small, as it is if the node itself runs in a container.
         "dynamic_shared_memory_type": "posix" if shared_memory_bytes >= _SHARED_MEMORY_MIN_BYTES else "mmap",
         "wal_level": "replica",
@@ -74,7 +79,7 @@ def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: 
         # A shutdown waits this long for an archiver that has stopped responding.
         "wal_sender_timeout": "30s",
         "password_encryption": "scram-sha-256",
-        "shared_preload_libraries": "pg_stat_statements",
+        "shared_preload_libraries": "pg_stat_statements,auto_explain",
         # Otherwise, the statistics would store the text of ALTER ROLE … PASSWORD.
         "pg_stat_statements.track_utility": "off",
         "jit": "off",
@@ -82,6 +87,7 @@ def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: 
         "tcp_keepalives_idle": "60",
         "timezone": "UTC",
         "log_timezone": "UTC",
+        "log_lock_waits": "on",
         "log_checkpoints": "off",
         "lc_messages": "C",
         "default_text_search_config": "pg_catalog.english",
@@ -117,9 +123,25 @@ def find_wal_warnings(name: str, retained_bytes: int, limit_bytes: int) -> Itera
         )
 
 
-def build_valkey_config(memory_bytes: int, app_password: str, admin_password: str) -> str:
+def find_activity_warnings(name: str, measured: Mapping[str, int]) -> Iterator[StatusWarning]:
+    """Yield the warnings for a server's numeric facts."""
+    remedies, used, usable = build_report_remedies(name), measured["connections_used"], measured["connections_usable"]
+    if used >= usable * 0.9:
+        message = f"clients use {used} of the {usable} connections that applications can open"
+        yield StatusWarning(code="connections-filling", message=message, remedy=remedies.connections.text)
+    if (age_s := measured.get("longest_transaction_seconds", 0)) >= _LONG_TRANSACTION_S:
+        message = f"a transaction has been open for {age_s // 60} minutes, so it can block VACUUM and other sessions"
+        yield StatusWarning(code="long-transaction", message=message, remedy=remedies.long_transaction.text)
+    if (age := measured.get("transaction_id_age", 0)) >= _OLD_TRANSACTION_ID_AGE:
+        message = f"the oldest transaction ID has the age {age:,}; to prevent a wraparound, writes fail at 2.1 billion"
+        yield StatusWarning(code="wraparound", message=message, remedy=remedies.wraparound.text)
+
+
+def build_valkey_config(
+    memory_bytes: int, app_hashes: Iterable[str], admin_password: str, settings: Mapping[str, str]
+) -> str:
     """Return the part of ``valkey.conf`` that has no paths and addresses. It contains only hashes of the passwords."""
-    app, admin = (hashlib.sha256(each.encode()).hexdigest() for each in (app_password, admin_password))
+    app, admin = " #".join(app_hashes), hash_password(admin_password)
     # Job queues list their workers with CLIENT LIST. MIGRATE would open connections from the server.
     rules = f"reset on #{app} ~* &* +@all -@admin -migrate +client|list +role +lastsave +slowlog|get +slowlog|len"
     lines = (
@@ -128,7 +150,7 @@ def build_valkey_config(memory_bytes: int, app_password: str, admin_password: st
         'save ""',
         # The rest is for buffers, fragmentation, and the pages that change while a child process rewrites the file.
         f"maxmemory {memory_bytes * 6 // 10}",
-        "maxmemory-policy noeviction",
+        *(f'{name} "{text}"' for name, text in settings.items()),
         f"user default {rules}",
         f"user {APP_ROLE} {rules}",
         f"user admin reset on #{admin} ~* &* +@all",
@@ -139,11 +161,14 @@ def build_valkey_config(memory_bytes: int, app_password: str, admin_password: st
 def find_valkey_warnings(info: dict[str, str]) -> Iterator[StatusWarning]:
     """Yield the warnings for the fields of Valkey's INFO command."""
     used, limit = int(info["used_memory"]), int(info["maxmemory"])
-    if used >= limit * 0.9:
+    policy = info.get("maxmemory_policy", "")
+    has_expiring_keys = any(name.startswith("db") and ",expires=0," not in text for name, text in info.items())
+    can_evict = policy.startswith("allkeys") or (policy.startswith("volatile") and has_expiring_keys)
+    if used >= limit * 0.9 and not can_evict:
         yield StatusWarning(
             code="memory-filling",
             message=f"the data uses {format_size(used)} of {format_size(limit)}, and writes fail at that limit",
-            remedy="delete keys, or raise the database's memory limit",
+            remedy="delete keys, raise the database's memory limit, or, for a cache, set maxmemory-policy",
         )
     if "err" in {info.get("aof_last_write_status"), info.get("aof_last_bgrewrite_status")}:
         yield StatusWarning(

@@ -16,3 +16,4 @@ from swarmbus.kit.model.typed_data.keys import ServiceKey
 DEFINITION: Final = ServiceKey(records.DEFINITION_LABEL, Decoder(records.Database))
 ORIGIN: Final[ServiceKey[records.Origin]] = ServiceKey(records.ORIGIN_LABEL, Decoder(records.Origin))
 REMOTE_BACKUP: Final = ServiceKey(records.REMOTE_BACKUP_LABEL, Decoder(records.RemoteBackup))
+CONFIGURATION: Final = ServiceKey(records.CONFIGURATION_LABEL, Decoder(records.Configuration))

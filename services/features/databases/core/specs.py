@@ -35,8 +35,17 @@ from swarmbus.features.databases.core.definitions import (
 )
 from swarmbus.features.databases.core.definitions import read_database as read_database
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, is_extension_name
-from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN, REMOTE_BACKUP
-from swarmbus.features.databases.core.variable_templates import PASSWORD_MARK, expand_template
+from swarmbus.features.databases.core.logins import find_role_problems, format_login_template
+from swarmbus.features.databases.core.server_tuning import CONNECTIONS_MAX, choose_connection_limit
+from swarmbus.features.databases.core.service_keys import CONFIGURATION, DEFINITION, ORIGIN, REMOTE_BACKUP
+from swarmbus.features.databases.core.settings import (
+    START_SETTINGS,
+    find_locale_problems,
+    find_memory_problems,
+    find_setting_problems,
+    select_valid_settings,
+)
+from swarmbus.features.databases.core.variable_templates import LOGIN_MARK, PASSWORD_MARK, expand_template
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     APP_DATABASE,
@@ -44,6 +53,7 @@ from swarmbus.features.databases.records import (
     FIRST_NODE_LABEL,
     MEMBER_LABEL,
     MEMBERS,
+    Configuration,
     Database,
     Engine,
     Origin,
@@ -133,6 +143,16 @@ def find_database_problems(database: Database, old: Database | None = None) -> I
                 yield Problem(path="constraints", reason="has an unknown key", value=constraint, hint=hint)
         except ValueError as error:
             yield Problem(path="constraints", reason=str(error), value=constraint)
+    yield from find_role_problems(database.engine, database.roles)
+    yield from find_setting_problems(database.engine, database.settings)
+    memory_bytes = database.memory_bytes
+    yield from find_memory_problems(
+        database, choose_connection_limit(memory_bytes) if memory_bytes else CONNECTIONS_MAX
+    )
+    yield from find_locale_problems(database)
+    if old is not None and old.locale != database.locale:
+        hint = "to sort its text differently, use `swarmctl db export`, and `swarmctl db import --locale`"
+        yield Problem(path="locale", reason="cannot change after a database is created", hint=hint)
     if not has_own_archive(database.instance):
         yield Problem(path="instance", reason="must have the volumes that were generated for it")
 
@@ -181,6 +201,15 @@ def list_secret_files(database: Database) -> dict[str, str]:
     return files
 
 
+def build_configuration(database: Database) -> Configuration:
+    return Configuration(
+        roles=database.roles,
+        settings={name: text for name, text in database.settings.items() if name not in START_SETTINGS},
+        locale=database.locale,
+        next_password_hash=database.next_password_hash,
+    )
+
+
 def build_server_spec(
     database: Database, references: References, origin: Origin | None = None, *, node_id: NodeId | None = None
 ) -> specs.ServiceSpec:
@@ -188,6 +217,9 @@ def build_server_spec(
     base = build_annotations(database, database.name)
     labels = base.labels | DEFINITION.encode(replace(database, remote_backup=None, lacks_host_name=False))
     labels |= REMOTE_BACKUP.encode(database.remote_backup) | ORIGIN.encode(origin)
+    if (configuration := build_configuration(database)) != Configuration():
+        labels |= CONFIGURATION.encode(configuration)
+    chosen = select_valid_settings(database.engine, database.settings)
     settings = ServerSettings(
         name=database.name,
         engine=database.engine,
@@ -199,14 +231,17 @@ def build_server_spec(
         generation=database.instance.generation,
         former_generation=database.instance.former_generation,
         members=_list_member_addresses(database),
+        start_settings={name: text for name, text in chosen.items() if name in START_SETTINGS},
     )
     mounts = {contract.DATA_VARIABLE: _build_mount(get_data_source(database.instance), "/data")}
     if source := get_source_volume(origin):
         mounts[contract.SOURCE_VARIABLE] = replace(_build_mount(source, SOURCE_TARGET), read_only=True)
     task = _build_task(database, references, Program.SERVE, settings, mounts)
+    labeled = {contract.CONFIGURATION_VARIABLE: CONFIGURATION.label} if database.is_reloadable else {}
+    labeled[contract.ORIGIN_VARIABLE] = ORIGIN.label
     container = replace(
         task.container,
-        env=(*task.container.env, f'{contract.ORIGIN_VARIABLE}={{{{index .Service.Labels "{ORIGIN.label}"}}}}'),
+        env=(*task.container.env, *(f'{name}={{{{index .Service.Labels "{x}"}}}}' for name, x in labeled.items())),
         stop_grace_period_s=contract.STOP_GRACE_PERIOD_S,
         health_check=contract.HEALTH_CHECKS[database.engine],
     )
@@ -421,12 +456,12 @@ def get_address(database: Database, *, is_on_network: bool) -> tuple[str, int]:
     return LOOPBACK, database.port
 
 
-def format_url(database: Database, password: str, *, is_on_network: bool = False) -> str:
+def format_url(database: Database, password: str, *, is_on_network: bool = False, user: str = APP_ROLE) -> str:
     """Return a database's URL. ``password`` is inserted unchanged, so it can be a template."""
     host, port = get_address(database, is_on_network=is_on_network)
     if database.engine is Engine.VALKEY:
         return f"redis://default:{password}@{host}:{port}"
-    return f"postgresql://{APP_ROLE}:{password}@{host}:{port}/{APP_DATABASE}"
+    return f"postgresql://{user}:{password}@{host}:{port}/{APP_DATABASE}"
 
 
 def build_attachment(
@@ -440,13 +475,16 @@ def build_attachment(
     secret, prefix = get_app_secret_name(database.name), prefix or URL_PREFIXES[database.engine]
     password = f'{{{{secret "{secret}"}}}}'
     host, port = get_address(database, is_on_network=is_on_network)
-    user, name = ("default", "0") if database.engine is Engine.VALKEY else (APP_ROLE, APP_DATABASE)
-    url = format_url(database, PASSWORD_MARK, is_on_network=is_on_network)
+    user, name = ("default", "0") if database.engine is Engine.VALKEY else (LOGIN_MARK, APP_DATABASE)
+    login = format_login_template(secret) if database.alternates_logins else APP_ROLE
+    url = format_url(database, PASSWORD_MARK, is_on_network=is_on_network, user=user)
     fields = {"url": url, "host": host, "port": str(port), "name": name, "user": user, "password": PASSWORD_MARK}
     usual = {f"{prefix}_URL": "{url}"}
     if database.engine is Engine.POSTGRES and prefix == URL_PREFIXES[Engine.POSTGRES]:
         usual |= {"PGHOST": "{host}", "PGPORT": "{port}", "PGUSER": "{user}", "PGPASSWORD": "{password}"}
         usual["PGDATABASE"] = "{name}"
-    variables = {key: expand_template(text, fields, password) for key, text in {**usual, **(templates or {})}.items()}
+    variables = {
+        key: expand_template(text, fields, password, login) for key, text in {**usual, **(templates or {})}.items()
+    }
     network = get_network_name(database.name) if is_on_network and database.has_network else ""
     return Attachment(variables=variables, secret=secret, network=network)

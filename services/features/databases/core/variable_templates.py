@@ -16,6 +16,7 @@ TEMPLATES_MAX: Final = 32
 TEMPLATE_LENGTH_MAX: Final = 256
 PASSWORD_MARK: Final = "\0"
 """Stands for the password in the fields of ``expand_template``. No template can contain it."""
+LOGIN_MARK: Final = "\1"
 
 _NAME_ENDINGS: Final = {
     "url": ("URL", "URI", "DSN", "CONNECTIONSTRING", "CONNECTION_STRING"),
@@ -60,8 +61,8 @@ def check_templates(templates: Mapping[str, str]) -> None:
             raise InvalidArgument.at(f"--env {name}", "has an unknown field", f"{{{unknown[0]}}}", f"use {_FIELD_LIST}")
 
 
-def expand_template(text: str, fields: Mapping[str, str], password: str) -> str:
-    """Return a variable's value in a service spec. ``password`` is the spec's template that reads the password."""
+def expand_template(text: str, fields: Mapping[str, str], password: str, login: str) -> str:
+    """Return a variable's value in a service spec. ``password`` and ``login`` are the spec's templates for the marks."""
     expanded = _FIELD.sub(lambda found: fields[found[1]], text)
     # A single brace is escaped too, because it could join the braces of the password's template.
-    return expanded.replace("{", '{{"{"}}').replace(PASSWORD_MARK, password)
+    return expanded.replace("{", '{{"{"}}').replace(PASSWORD_MARK, password).replace(LOGIN_MARK, login)

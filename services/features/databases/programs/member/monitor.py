@@ -33,15 +33,15 @@ from swarmbus.features.databases.programs.member.marker import inspect_volume, w
 from swarmbus.features.databases.programs.member.member_task import MemberTask
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
 from swarmbus.features.databases.programs.member.store import SharedState, read_state
-from swarmbus.features.databases.programs.server.connection import Connection, count_connections, quote_text
+from swarmbus.features.databases.programs.server.connection import Connection, quote_text
 from swarmbus.features.databases.programs.server.import_staging import discard_abandoned_import
+from swarmbus.features.databases.programs.server.postgres_admin import check_clients
 from swarmbus.features.databases.programs.server.postgres_origins import RESTORED_TO_FILE
 from swarmbus.features.databases.programs.server.postgres_process import is_accepting_connections, write_wal_limit
 from swarmbus.features.databases.programs.server.postgres_setup import set_up_app_database, set_up_roles
 from swarmbus.features.databases.programs.server.task import STATUS_INTERVAL_S, log
 from swarmbus.features.databases.records import APP_DATABASE, ARCHIVE_SLOT
 from swarmbus.features.databases.task_contract import (
-    CONNECTIONS_FACT,
     RESTORED_TO_FACT,
     ROLE_FACT,
     SIZE_FACT,
@@ -287,7 +287,9 @@ class Monitor:
         warnings += find_disk_warnings(disk)
         if admin is not None:
             facts[VERSION_FACT], facts[SIZE_FACT], retained, unarchived = admin.execute(_FACTS_QUERY).rows[0]
-            facts[CONNECTIONS_FACT] = count_connections(admin)
+            client_facts, client_warnings = check_clients(task, admin)
+            facts |= client_facts
+            warnings += client_warnings
             limit_bytes = choose_retained_wal_bytes(disk, max(int(retained or 0), 0), self._wal_limit_bytes)
             warnings += find_wal_warnings(task.settings.name, int(unarchived or 0), limit_bytes)
             # A rewind copies the primary's file.

@@ -34,8 +34,12 @@ _SESSION_SETTINGS: Final = {
     "idle_in_transaction_session_timeout": "0",
 }
 """Overrides what the application can set with ALTER DATABASE. Its search path would select its own functions."""
-_SUPERUSER_SETTINGS: Final = {"log_min_error_statement": "panic"}
-"""The log omits failed statements, because some contain a password's hash."""
+_SUPERUSER_SETTINGS: Final = {
+    "log_min_error_statement": "panic",
+    "log_statement": "none",
+    "log_min_duration_statement": "-1",
+}
+"""The log omits the superuser's statements, because some contain a password's hash."""
 
 
 class SqlError(SwarmError):
@@ -176,12 +180,3 @@ def quote_name(name: str) -> str:
 
 def quote_text(text: str) -> str:
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
-
-
-def count_connections(admin: Connection) -> str:
-    """Return the value of ``CONNECTIONS_FACT``. The caller's own connection isn't counted."""
-    used, limit = admin.execute(
-        "SELECT count(*), current_setting('max_connections') FROM pg_stat_activity "
-        "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
-    ).rows[0]
-    return f"{used}/{limit}"

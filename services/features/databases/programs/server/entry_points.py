@@ -12,23 +12,33 @@ from contextlib import suppress
 
 import msgspec
 
+from swarmbus.features.databases.core.logins import CONSOLE_LOGIN, find_role_problems
 from swarmbus.features.databases.core.member_volumes import is_only_copy
 from swarmbus.features.databases.core.server_tuning import READER_ROLE
+from swarmbus.features.databases.core.settings import find_setting_problems
 from swarmbus.features.databases.programs.member.marker import inspect_volume
-from swarmbus.features.databases.programs.server import valkey
+from swarmbus.features.databases.programs.server import postgres_admin, valkey
+from swarmbus.features.databases.programs.server.configuration import (
+    CONSOLE_PASSWORD_FILE,
+    derive_role_password,
+    lock_configuration,
+    read_configuration,
+    reset_configuration,
+    write_configuration,
+)
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.postgres import serve_postgres
 from swarmbus.features.databases.programs.server.process import Stopped, raise_on_stop_signals
 from swarmbus.features.databases.programs.server.task import (
     ServerTask,
     build_environment,
-    read_password,
     summarize_output,
 )
 from swarmbus.features.databases.programs.server.volume import lock_volume
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, Engine
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, DumpFormat
-from swarmbus.kit.errors import Cancelled, InvalidArgument, Unavailable
+from swarmbus.features.databases.task_contract import ConfigurationChange, DumpFormat
+from swarmbus.kit.errors import Cancelled, InvalidArgument, NotFound, SwarmError, Unavailable, reject
+from swarmbus.kit.runtime.files import read_text_or_empty
 
 
 def run_serve(arguments: Sequence[str]) -> int:
@@ -38,6 +48,7 @@ def run_serve(arguments: Sequence[str]) -> int:
         task = ServerTask()
         lock = lock_volume(task.volume)
         task.set_ready(is_ready=False)
+        reset_configuration(task)
         serve = serve_postgres if task.settings.engine is Engine.POSTGRES else valkey.serve_valkey
         try:
             if task.settings.generation:
@@ -51,16 +62,19 @@ def run_serve(arguments: Sequence[str]) -> int:
 
 
 def run_sql(arguments: Sequence[str]) -> int:
-    task, password = _open_ready_task(), read_password(APP_PASSWORD_FILE)
+    task = _open_ready_task()
+    password = read_configuration(task).password
     if task.settings.engine is Engine.POSTGRES:
+        # A server that 0.4.0 started lacks this login. On the Unix socket, \connect could select the superuser.
+        console_password = read_text_or_empty(task.run_directory / CONSOLE_PASSWORD_FILE)
         # A script must fail with its first error. In a terminal, an error only ends the statement.
         command = [f"{task.runtime}/bin/psql", "--no-psqlrc", *(() if os.isatty(0) else ("--set=ON_ERROR_STOP=1",))]
         variables = {
             "PGHOST": "127.0.0.1",
             "PGPORT": str(task.port),
-            "PGUSER": APP_ROLE,
+            "PGUSER": CONSOLE_LOGIN if console_password else APP_ROLE,
             "PGDATABASE": APP_DATABASE,
-            "PGPASSWORD": password,
+            "PGPASSWORD": console_password or password,
             "PGSSLMODE": "disable",
             "PSQL_HISTORY": os.devnull,
         }
@@ -69,6 +83,63 @@ def run_sql(arguments: Sequence[str]) -> int:
         variables = {"REDISCLI_AUTH": password, "REDISCLI_HISTFILE": os.devnull}
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     os.execve(command[0], [*command, *arguments], build_environment(variables))  # noqa: S606 - no shell is needed
+
+
+def run_configure(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, 0)
+    task = ServerTask()
+    task.require_ready()
+    try:
+        change = msgspec.json.decode(sys.stdin.buffer.read(), type=ConfigurationChange)
+    except msgspec.DecodeError as error:
+        raise InvalidArgument(f"the configuration is invalid: {error}") from None
+    engine, wanted = task.settings.engine, change.configuration
+    reject((*find_setting_problems(engine, wanted.settings), *find_role_problems(engine, wanted.roles)))
+    configure = postgres_admin.configure if engine is Engine.POSTGRES else valkey.configure
+    with lock_configuration(task) as old:
+        new = old.with_change(change)
+        try:
+            configure(task, old, new)
+            write_configuration(task, new)
+        except (SwarmError, OSError):
+            with suppress(SwarmError, OSError):
+                configure(task, old, old)
+            raise
+    return 0
+
+
+def run_password(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, 1)
+    task, name = _open_ready_task(Engine.POSTGRES), "".join(arguments)
+    with lock_configuration(task) as current:
+        if (role := current.configuration.roles.get(name)) is None:
+            raise NotFound(f"the server has no role {name!r}: run `swarmctl db update {task.settings.name}`")
+    print(derive_role_password(task, name, role))
+    return 0
+
+
+def run_sessions(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, 0)
+    task = _open_ready_task()
+    print((postgres_admin.list_sessions if task.settings.engine is Engine.POSTGRES else valkey.list_sessions)(task))
+    return 0
+
+
+def run_slow_queries(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, int("reset" in arguments))
+    task = _open_ready_task()
+    fetch = postgres_admin.list_slow_queries if task.settings.engine is Engine.POSTGRES else valkey.list_slow_queries
+    print(fetch(task, resets=bool(arguments)))
+    return 0
+
+
+def run_end_session(arguments: Sequence[str]) -> int:
+    _check_argument_count(arguments, 1)
+    task, text = _open_ready_task(), "".join(arguments)
+    end = postgres_admin.end_session if task.settings.engine is Engine.POSTGRES else valkey.end_session
+    if not (text.isdecimal() and len(text) < 19 and int(text) and end(task, int(text))):
+        raise NotFound(f"session {text!r} not found: run `swarmctl db sessions {task.settings.name}`")
+    return 0
 
 
 def run_position(arguments: Sequence[str]) -> int:

@@ -13,8 +13,9 @@ from swarmbus.features.databases.core.server_tuning import (
 )
 from swarmbus.features.databases.programs.member.marker import inspect_volume, take_over
 from swarmbus.features.databases.programs.server.certificate import set_up_tls
-from swarmbus.features.databases.programs.server.connection import Connection, count_connections
+from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.import_staging import discard_abandoned_import
+from swarmbus.features.databases.programs.server.postgres_admin import check_clients
 from swarmbus.features.databases.programs.server.postgres_origins import (
     RESTORED_TO_FILE,
     check_major_version,
@@ -31,7 +32,7 @@ from swarmbus.features.databases.programs.server.process import ServerProcess
 from swarmbus.features.databases.programs.server.task import STATUS_INTERVAL_S, ServerTask, log
 from swarmbus.features.databases.programs.server.volume import find_origin_to_fill, measure_directory
 from swarmbus.features.databases.records import APP_DATABASE, ARCHIVE_SLOT
-from swarmbus.features.databases.task_contract import CONNECTIONS_FACT, RESTORED_TO_FACT, SIZE_FACT, VERSION_FACT
+from swarmbus.features.databases.task_contract import RESTORED_TO_FACT, SIZE_FACT, VERSION_FACT
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
 from swarmbus.kit.runtime.files import read_text_or_empty
@@ -58,6 +59,7 @@ def serve_postgres(task: ServerTask, lock: int) -> NoReturn:
         set_up_archive_slot(task, admin)
         discard_abandoned_import(task, admin)
         warnings = set_up_app_database(task)
+        check_clients(task, admin)
     for warning in warnings:
         log(f"warning: {warning.message}")
     public = {"listen_addresses": "*" if task.settings.has_network else "127.0.0.1", **set_up_tls(task)}
@@ -80,11 +82,12 @@ def _check_server(
         version, size, retained = admin.execute(_STATUS_QUERY).rows[0]
         disk, retained_bytes = task.measure_disk(), int(retained or 0)
         limit_bytes = choose_retained_wal_bytes(disk, retained_bytes, wal_limit_bytes)
-        facts = {VERSION_FACT: version, SIZE_FACT: size, CONNECTIONS_FACT: count_connections(admin)}
+        facts, client_warnings = check_clients(task, admin)
+        facts |= {VERSION_FACT: version, SIZE_FACT: size}
         if restored_to := read_text_or_empty(task.data / RESTORED_TO_FILE):
             facts[RESTORED_TO_FACT] = restored_to
         wal_warnings = find_wal_warnings(task.settings.name, retained_bytes, limit_bytes)
-        task.write_status((*setup_warnings, *find_disk_warnings(disk), *wal_warnings), facts)
+        task.write_status((*setup_warnings, *find_disk_warnings(disk), *wal_warnings, *client_warnings), facts)
         discard_abandoned_import(task, admin)
     if limit_bytes != wal_limit_bytes:
         write_wal_limit(task.data, limit_bytes)

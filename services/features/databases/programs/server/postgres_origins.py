@@ -14,7 +14,9 @@ from swarmbus.features.databases.programs.server.application_code import (
     remove_application_code,
     restore_application_code,
 )
+from swarmbus.features.databases.programs.server.configuration import read_configuration
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_text
+from swarmbus.features.databases.programs.server.postgres_logins import reassign_objects
 from swarmbus.features.databases.programs.server.postgres_process import (
     PRIVATE,
     run_postgres,
@@ -45,7 +47,7 @@ from swarmbus.features.databases.records import (
     UpgradeOrigin,
 )
 from swarmbus.features.databases.task_contract import PREVIOUS_RUNTIME, SOURCE_VARIABLE
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.runtime.files import read_text_or_empty
 
 RESTORED_TO_FILE: Final = "swarmbus_restored_to"
@@ -125,10 +127,21 @@ def _create(task: ServerTask, lock: int, data: Path) -> None:
     with run_postgres(task, lock, _UNSYNCED, data=data):
         with Connection(task) as admin:
             set_up_roles(task, admin)
-            create_database(admin, APP_DATABASE)
+            _create_app_database(task, admin)
         with Connection(task, APP_DATABASE) as admin:
             for name in task.settings.extensions:
                 create_extension(admin, name)
+
+
+def _create_app_database(task: ServerTask, admin: Connection) -> None:
+    locale = read_configuration(task).configuration.locale
+    admin.execute("SET icu_validation_level = error")
+    try:
+        create_database(admin, APP_DATABASE, locale)
+    except SqlError as error:
+        if not locale or error.state.startswith("5"):  # These classes are failures of the server, such as a full disk.
+            raise
+        raise InvalidArgument(f"cannot use the locale {locale}: {error}; create the database with another") from None
 
 
 def _restore(task: ServerTask, data: Path, origin: ArchiveOrigin) -> None:
@@ -150,6 +163,7 @@ def _upgrade(task: ServerTask, lock: int, data: Path, origin: UpgradeOrigin) -> 
         run_postgres(task, lock, _UNSYNCED, data=old_data, runtime=old_runtime),
         Connection(task, APP_DATABASE, major_version=origin.major_version) as admin,
     ):
+        reassign_objects(admin)
         code = remove_application_code(admin)
         collation_versions = admin.fetch_value(
             "SELECT coalesce(json_object_agg(collname, collversion), '{}') FROM pg_collation "

@@ -9,13 +9,17 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.databases.core.server_tuning import CLIENT_AUTHENTICATION, MIB, build_postgres_settings
+from swarmbus.features.databases.core.settings import ALLOWED_SETTINGS, START_SETTINGS
 from swarmbus.features.databases.programs.server.process import ServerProcess
 from swarmbus.features.databases.programs.server.task import ServerTask
+from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import FORMER_GENERATION_SETTING
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 PRIVATE: Final = {"listen_addresses": "", "autovacuum": "off"}
 """The settings of a server that only this process uses."""
+RELOADED_SETTINGS: Final = frozenset(ALLOWED_SETTINGS[Engine.POSTGRES]).difference(START_SETTINGS)
+"""A server with clients gets these from ALTER SYSTEM, which can't override an argument."""
 _STATUS_LINE: Final = 7
 """The index of the line in ``postmaster.pid`` with the server's state."""
 
@@ -34,7 +38,8 @@ def write_client_authentication(data: Path) -> None:
 
 
 def choose_settings(task: ServerTask) -> dict[str, str]:
-    return build_postgres_settings(task.memory_bytes, task.measure_disk(), _measure_shared_memory())
+    derived = build_postgres_settings(task.memory_bytes, task.measure_disk(), _measure_shared_memory())
+    return derived | task.settings.start_settings
 
 
 @contextmanager
@@ -59,7 +64,8 @@ def run_postgres(
         FORMER_GENERATION_SETTING: task.settings.former_generation,
         **settings,
     }
-    arguments = (f"--{name}={value}" for name, value in settings.items())
+    omitted = RELOADED_SETTINGS if settings.get("listen_addresses") else ()
+    arguments = (f"--{name}={value}" for name, value in settings.items() if name not in omitted)
     command = (f"{runtime or task.runtime}/bin/postgres", "-D", str(data), *arguments)
     with ServerProcess(command, (lock, task.run_descriptor), task.record_crash) as server:
         server.wait_until(lambda: is_accepting_connections(data))

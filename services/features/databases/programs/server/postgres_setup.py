@@ -6,23 +6,21 @@ functions in index expressions. REINDEX and ANALYZE are safe, because they switc
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import hmac
-import secrets
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, TRUSTED_EXTENSIONS
 from swarmbus.features.databases.core.server_tuning import MEMBER_GROUP, READER_ROLE
+from swarmbus.features.databases.core.settings import TIMEOUTS
+from swarmbus.features.databases.programs.server.configuration import lock_configuration
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
+from swarmbus.features.databases.programs.server.postgres_logins import build_password_clause, set_up_logins
 from swarmbus.features.databases.programs.server.task import ServerTask, log, read_password
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, ARCHIVE_SLOT, ARCHIVER_ROLE, SUPERUSER
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, ARCHIVER_PASSWORD_FILE
+from swarmbus.features.databases.task_contract import ARCHIVER_PASSWORD_FILE
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
 
-_SCRAM_ITERATIONS: Final = 4096
 _UNPRIVILEGED: Final = "NOSUPERUSER NOCREATEDB NOCREATEROLE"
 _ARCHIVER_GRANTS: Final = f"""
 GRANT pg_read_all_settings, pg_read_all_stats, pg_checkpoint, pg_use_reserved_connections TO {ARCHIVER_ROLE};
@@ -43,8 +41,8 @@ WHERE datname = current_database() AND datcollversion <> pg_database_collation_a
 def set_up_roles(task: ServerTask, admin: Connection) -> None:
     archiver_password = read_password(ARCHIVER_PASSWORD_FILE) if task.settings.has_archiver else ""
     roles = {
-        APP_ROLE: f"NOREPLICATION NOBYPASSRLS {_build_password_clause(read_password(APP_PASSWORD_FILE))}",
-        ARCHIVER_ROLE: f"REPLICATION NOBYPASSRLS {_build_password_clause(archiver_password)}",
+        APP_ROLE: "NOREPLICATION NOBYPASSRLS",
+        ARCHIVER_ROLE: f"REPLICATION NOBYPASSRLS {build_password_clause(archiver_password)}",
         READER_ROLE: "NOREPLICATION BYPASSRLS PASSWORD NULL",
     }
     existing = admin.fetch_column("SELECT rolname FROM pg_roles")
@@ -57,21 +55,11 @@ def set_up_roles(task: ServerTask, admin: Connection) -> None:
         f"ALTER ROLE {SUPERUSER} PASSWORD NULL",
         f"GRANT {APP_ROLE}, pg_use_reserved_connections TO {READER_ROLE}",
         _ARCHIVER_GRANTS,
+        *(f"ALTER DATABASE postgres SET {name} = 0" for name in TIMEOUTS),
     )
-    admin.execute(";".join(statements))
-
-
-def _build_password_clause(password: str) -> str:
-    return f"PASSWORD '{build_verifier(password, secrets.token_bytes(16))}'" if password else "PASSWORD NULL"
-
-
-def build_verifier(password: str, salt: bytes) -> str:
-    """Return a password's SCRAM verifier (RFC 5803), so that the server never receives the password."""
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, _SCRAM_ITERATIONS)
-    stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
-    server_key = hmac.digest(salted, b"Server Key", "sha256")
-    salt_text, stored_text, server_text = (base64.b64encode(each).decode() for each in (salt, stored_key, server_key))
-    return f"SCRAM-SHA-256${_SCRAM_ITERATIONS}:{salt_text}${stored_text}:{server_text}"
+    with lock_configuration(task) as wanted:
+        admin.execute(";".join(statements))
+        set_up_logins(task, admin, wanted)
 
 
 def drop_member_roles(admin: Connection) -> None:

@@ -7,6 +7,7 @@ each start and stays in the task's private directory.
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import secrets
 import shutil
@@ -17,18 +18,25 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from swarmbus.features.databases.core.logins import hash_password
 from swarmbus.features.databases.core.server_tuning import (
     MIB,
     build_valkey_config,
+    find_activity_warnings,
     find_disk_warnings,
     find_valkey_warnings,
+)
+from swarmbus.features.databases.core.settings import VALKEY_DEFAULTS, select_valid_settings
+from swarmbus.features.databases.programs.server.configuration import (
+    TaskConfiguration,
+    measure_rotation_s,
+    read_configuration,
 )
 from swarmbus.features.databases.programs.server.process import ServerProcess
 from swarmbus.features.databases.programs.server.task import (
     STATUS_INTERVAL_S,
     ServerTask,
     log,
-    read_password,
     run_tool,
 )
 from swarmbus.features.databases.programs.server.volume import (
@@ -37,15 +45,29 @@ from swarmbus.features.databases.programs.server.volume import (
     require_free_space,
     stage_data,
 )
-from swarmbus.features.databases.records import EmptyOrigin
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, CONNECTIONS_FACT, SIZE_FACT, VERSION_FACT
+from swarmbus.features.databases.records import APP_ROLE, EmptyOrigin, Engine
+from swarmbus.features.databases.task_contract import CONNECTIONS_FACT, SIZE_FACT, VERSION_FACT
 from swarmbus.kit.errors import DataLoss, InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 _MANIFEST: Final = "appendonlydir/appendonly.aof.manifest"
 _CONSISTENT_COPY: Final = "appendonlydir.consistent"
 """The name under which a volume backup looks for a consistent copy."""
 _ADMIN_PASSWORD_FILE: Final = "admin-password"
+_ROTATION_FILE: Final = "rotation"
+"""The file in the volume with the hashes of both passwords of a rotation, for a task that starts during it."""
+_APP_USERS: Final = ("default", APP_ROLE)
+_MEASUREMENTS: Final = {
+    "connections_used": "connected_clients",
+    "connections_usable": "maxclients",
+    "memory_used_bytes": "used_memory",
+    "memory_usable_bytes": "maxmemory",
+    "commands_total": "total_commands_processed",
+    "evicted_keys_total": "evicted_keys",
+    "cache_hits_total": "keyspace_hits",
+    "cache_misses_total": "keyspace_misses",
+}
+"""The field of INFO for each numeric fact."""
 _SNAPSHOT_CHECK_INTERVAL_S: Final = 0.1
 _SNAPSHOT_CHECKS_MAX: Final = 20
 """How often to find the server idle and the file missing before a snapshot has failed."""
@@ -73,9 +95,12 @@ def serve_valkey(task: ServerTask, lock: int) -> NoReturn:
             try:
                 info = _read_info(task)
                 facts = {VERSION_FACT: info["valkey_version"], SIZE_FACT: str(measure_directory(task.data))}
-                # The request for this information is a client too.
-                facts[CONNECTIONS_FACT] = f"{int(info['connected_clients']) - 1}/{info['maxclients']}"
-                task.write_status((*find_disk_warnings(task.measure_disk()), *find_valkey_warnings(info)), facts)
+                measured = {fact: int(info[field]) for fact, field in _MEASUREMENTS.items()}
+                measured["connections_used"] -= 1  # The request for this information is a client too.
+                facts |= {fact: str(number) for fact, number in measured.items()}
+                facts[CONNECTIONS_FACT] = f"{measured['connections_used']}/{info['maxclients']}"
+                warnings = (*find_valkey_warnings(info), *find_activity_warnings(name, measured))
+                task.write_status((*find_disk_warnings(task.measure_disk()), *warnings), facts)
             except (SwarmError, OSError) as error:
                 # If the failures continue, the stale report becomes an issue.
                 log(f"warning: failed to check the server: {error}")
@@ -88,9 +113,9 @@ def _run_valkey(task: ServerTask, lock: int, data: Path, *, port: int) -> Iterat
     """Run a server, and enter the block when it has loaded its data. With port 0, it has only its Unix socket."""
     admin_password, config = secrets.token_hex(32), task.run_directory / "valkey.conf"
     write_atomic(task.run_directory / _ADMIN_PASSWORD_FILE, admin_password.encode())
-    write_atomic(
-        config, build_valkey_config(task.memory_bytes, read_password(APP_PASSWORD_FILE), admin_password).encode()
-    )
+    wanted = read_configuration(task)
+    text = build_valkey_config(task.memory_bytes, _list_hashes(task, wanted), admin_password, _choose_settings(wanted))
+    write_atomic(config, text.encode())
     command = (
         task.runtime / "bin/valkey-server", config, "--dir", data, "--port", str(port),
         "--bind", *(("*", "-::*") if task.settings.has_network else ("127.0.0.1",)),
@@ -99,6 +124,60 @@ def _run_valkey(task: ServerTask, lock: int, data: Path, *, port: int) -> Iterat
     with ServerProcess(command, (lock, task.run_descriptor)) as server:
         server.wait_until(lambda: _has_loaded(task))
         yield server
+
+
+def _choose_settings(wanted: TaskConfiguration) -> dict[str, str]:
+    return VALKEY_DEFAULTS | select_valid_settings(Engine.VALKEY, wanted.configuration.settings)
+
+
+def _list_hashes(task: ServerTask, wanted: TaskConfiguration) -> list[str]:
+    """Return the hashes of the passwords that applications can use."""
+    upcoming, stored = wanted.configuration.next_password_hash, read_text_or_empty(task.volume / _ROTATION_FILE).split()
+    return sorted({hash_password(wanted.password), upcoming, *(stored if upcoming in stored else ())} - {""})
+
+
+def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) -> None:
+    _run_as_admin(task, "config", "set", *(each for pair in _choose_settings(new).items() for each in pair))
+    hashes = _list_hashes(task, new)
+    if new.configuration.next_password_hash:
+        write_atomic(task.volume / _ROTATION_FILE, " ".join(hashes).encode())
+    else:
+        (task.volume / _ROTATION_FILE).unlink(missing_ok=True)
+    for user in _APP_USERS:
+        _run_as_admin(task, "acl", "setuser", user, "resetpass", *(f"#{each}" for each in hashes))
+        if new.password != old.password:
+            _run_as_admin(task, "client", "kill", "user", user, "maxage", str(measure_rotation_s(task)))
+
+
+def list_sessions(task: ServerTask) -> str:
+    lines = _run_as_admin(task, "client", "list").splitlines()
+    clients = (dict(field.partition("=")[::2] for field in line.split()) for line in lines)
+    return json.dumps(
+        [
+            {
+                "id": int(x["id"]),
+                "application": x["name"],
+                "age_s": int(x["age"]),
+                "idle_s": int(x["idle"]),
+                "query": x["cmd"],
+            }
+            for x in clients
+            if x.get("user") in _APP_USERS
+        ]
+    )
+
+
+def list_slow_queries(task: ServerTask, *, resets: bool) -> str:
+    entries = json.loads(_run_as_admin(task, "--quoted-json", "slowlog", "get", "-1"))
+    if resets:
+        _run_as_admin(task, "slowlog", "reset")
+    slowest = sorted((each for each in entries if "valkey.sock" not in each[4]), key=lambda each: -each[2])[:20]
+    return json.dumps([{"total_ms": each[2] / 1000, "query": " ".join(each[3])} for each in slowest])
+
+
+def end_session(task: ServerTask, session_id: int) -> bool:
+    """End a client's session, and return whether it existed."""
+    return any(int(_run_as_admin(task, "client", "kill", "id", str(session_id), "user", x)) for x in _APP_USERS)
 
 
 def _has_loaded(task: ServerTask) -> bool:

@@ -1,0 +1,152 @@
+"""Roles, rotations, settings, and sessions, with the real engines and without a cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from swarmbus.features.databases.core.logins import hash_password
+from swarmbus.features.databases.core.settings import ALLOWED_SETTINGS, START_SETTINGS
+from swarmbus.features.databases.records import Access, Engine, Role
+from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, ARCHIVER_PASSWORD_FILE, CONFIGURATION_VARIABLE
+from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD, PROGRAM, DatabaseServer
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+NEXT = "n" * 51
+ROLES = {each.value: Role(access=each) for each in Access}
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[DatabaseServer]:
+    with DatabaseServer(start_settings={"max_connections": "30"}) as server:
+        server.variables[CONFIGURATION_VARIABLE] = '{"locale": "en-US"}'
+        yield server.create()
+
+
+def fetch_login(server: DatabaseServer, role: str) -> dict[str, str]:
+    return {"user": role, "password": server.run_program("password", role).decode().strip()}
+
+
+def test_server_starts_with_locale_and_connection_limit(server: DatabaseServer) -> None:
+    assert server.query("select 'apple' < 'Zebra', current_setting('max_connections')") == "t|30"
+    assert server.status.facts["connections_usable"] == "22"
+
+
+def test_roles_have_their_access_to_present_and_future_tables(server: DatabaseServer) -> None:
+    server.query(
+        "create table early (id serial); create function add() returns void security definer language sql "
+        "as 'insert into early default values'; create table hidden ()"
+    )
+    server.configure(roles=ROLES)
+    reader, writer, owner = (fetch_login(server, each) for each in ROLES)
+    server.query("create schema s; create table s.late (id serial); revoke all on hidden from swarmbus_read", **owner)
+    server.query("select add(); insert into s.late default values; create temp table t ()", **writer)
+    assert server.query("select * from early, s.late", **reader) == "1|1"
+    assert b"must be owner" in server.connect("drop table early", **writer).stderr
+    server.configure(roles={"read": ROLES["read"], "owner": ROLES["read"]})
+    for sql in (
+        "delete from s.late", "select add()", "select nextval('early_id_seq')", "create table t ()", "table hidden",
+        "create temp table t ()", "select lo_create(0)", "set role app", "table pg_authid",
+    ):  # fmt: skip  # several items per line
+        assert b"permission denied" in server.connect(sql, **reader).stderr, sql
+    assert b"permission denied" in server.connect("delete from early", **owner).stderr
+    assert b"FATAL" in server.connect("select", **writer).stderr
+    assert server.query("select lo_create(0) > 0; drop table s.late") == "t"
+
+
+def test_settings_are_reloaded_or_rejected_together(server: DatabaseServer) -> None:
+    rules = {name: rule for name, rule in ALLOWED_SETTINGS[Engine.POSTGRES].items() if name not in START_SETTINGS}
+    for limit in ("least", "most"):
+        server.configure(settings={name: str(getattr(x, limit)) for name, x in rules.items() if hasattr(x, limit)})
+    server.configure(settings={"work_mem": "9MB", "statement_timeout": "1min", "log_statement": "ddl"})
+    for name, text in {"timezone": "Mars/Olympus", "fsync": "off"}.items():
+        change = {"configuration": {"settings": {"work_mem": "7MB", name: text}}}
+        assert name in server.fail_program("configure", stdin=json.dumps(change).encode())[1]
+    assert server.query("show work_mem; show statement_timeout; show timezone").split() == ["9MB", "1min", "UTC"]
+    assert (
+        server.query("show statement_timeout", user="archiver", password=ARCHIVER_PASSWORD, database="postgres") == "0"
+    )
+    server.configure()
+    assert server.query("show work_mem; show statement_timeout").split() == ["1MB", "0"]
+    assert "SCRAM-SHA-256$" not in server.log
+
+
+def test_blocking_session_is_listed_and_ended(server: DatabaseServer) -> None:
+    server.query("create table busy ()")
+    with server.spawn(*PROGRAM, "sql", "-Atq") as holder:
+        holder.stdin.write(b"begin; lock busy; select pg_backend_pid();\n")
+        holder.stdin.flush()
+        pid = int(holder.stdout.readline())
+        with server.spawn(*PROGRAM, "sql", "-c", "select count(*), pg_sleep(0.1) from busy") as waiter:
+            try:
+                wait_until(lambda: server.query("select 1 from pg_locks where not granted"), "a blocked session")
+                blocked = json.loads(server.run_program("sessions"))[1]
+                server.run_program("end-session", str(pid))
+                assert server.query(f"select count(*) from pg_stat_activity where pid = {pid}") == "0"
+            finally:
+                holder.kill()
+            assert waiter.wait() == 0
+    assert (blocked["blocked_by"], blocked["waits_for"]) == ([pid], "AccessShareLock on public.busy")
+    assert b"from busy" in server.run_program("slow-queries", "reset")
+    assert json.loads(server.run_program("slow-queries")) == []
+    internal = server.query_as_superuser("select pid from pg_stat_activity where backend_type ~ 'launcher' limit 1")
+    assert "not found" in server.fail_program("end-session", internal)[1]
+
+
+def test_rotation_survives_restart_and_leaves_no_password_to_copy(server: DatabaseServer) -> None:
+    def list_accepted() -> set[tuple[str, str]]:
+        logins = ((user, password) for user in ("app", "app_2") for password in (APP_PASSWORD, NEXT))
+        return {each for each in logins if server.connect("select", *each).returncode == 0}
+
+    def restart(password: str) -> None:
+        server.stop()
+        server.set_secret(APP_PASSWORD_FILE, password)
+        server.start()
+
+    server.query('alter role app set search_path = "a b", public')
+    server.configure(NEXT, next_password_hash=hash_password(NEXT), roles=ROLES)
+    reader = fetch_login(server, "read")
+    assert (
+        server.query("select user, current_setting('search_path')", user="app_2", password=NEXT) == 'app|"a b", public'
+    )
+    restart(NEXT)
+    assert list_accepted() == {("app", APP_PASSWORD), ("app_2", NEXT)}
+    server.configure(adopted_hash=hash_password(NEXT), roles=ROLES)
+    assert list_accepted() == {("app", NEXT), ("app_2", NEXT)}
+    assert server.query("select 1", **reader) == "1"
+    # A copy has the same data and roles, and other secrets.
+    server.set_secret(ARCHIVER_PASSWORD_FILE, "other")
+    restart(APP_PASSWORD)
+    server.set_secret(ARCHIVER_PASSWORD_FILE, ARCHIVER_PASSWORD)
+    assert list_accepted() == {("app", APP_PASSWORD)}
+    assert b"FATAL" in server.connect("select", **reader).stderr
+    restart(APP_PASSWORD)
+
+
+def test_valkey_reloads_settings_and_accepts_two_passwords_during_rotation() -> None:
+    def list_accepted() -> list[str]:
+        ping = (server.runtime / "bin/valkey-cli", "-p", str(server.port), "ping")
+        return [x for x in (APP_PASSWORD, NEXT) if b"PONG" in server.run(*ping, variables={"REDISCLI_AUTH": x}).stdout]
+
+    with DatabaseServer(Engine.VALKEY, 9) as server:
+        settings = {"maxmemory-policy": "allkeys-lru", "slowlog-log-slower-than": "0"}
+        server.create().configure(NEXT, next_password_hash=hash_password(NEXT), settings=settings)
+        assert list_accepted() == [APP_PASSWORD, NEXT]
+        server.stop()
+        server.set_secret(APP_PASSWORD_FILE, NEXT)
+        assert b"policy:allkeys-lru" in server.start().run_program("sql", "info")
+        assert list_accepted() == [APP_PASSWORD, NEXT]
+        assert "ping" in [each["query"] for each in json.loads(server.run_program("slow-queries"))]
+        server.configure(adopted_hash=hash_password(NEXT))
+        assert list_accepted() == [NEXT]
+        server.configure(APP_PASSWORD, next_password_hash=hash_password(APP_PASSWORD))
+        server.configure(adopted_hash=hash_password(APP_PASSWORD))
+        assert list_accepted() == [APP_PASSWORD]
+        assert b"policy:noeviction" in server.run_program("sql", "info")
+        with server.spawn(*PROGRAM, "sql", "blpop", "jobs", "60") as client:
+            wait_until(lambda: b"blpop" in server.run_program("sessions"), "a waiting client")
+            server.run_program("end-session", str(json.loads(server.run_program("sessions"))[0]["id"]))
+            assert client.wait() != 0
