@@ -46,10 +46,13 @@ class Secrets:
 
         return await self._all.update(ref, secrets_configs.UPDATE_SECRET, build_request)
 
-    async def rotate(self, ref: str, data: bytes) -> secrets_configs.Rotation:
-        """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry."""
+    async def rotate(self, ref: str, data: bytes, *, request_id: str = "") -> secrets_configs.Rotation:
+        """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry.
+
+        Calls with the same ``request_id`` create only one version.
+        """
         request = secrets_configs.RotateSecretRequest(secret_id=(await self.get(ref)).id, data=data)
-        return await self._connection.create(secrets_configs.ROTATE_SECRET, request)
+        return await self._connection.create(secrets_configs.ROTATE_SECRET, request, request_id)
 
     async def remove(self, ref: str) -> Secret:
         """Remove all versions of a secret and return its last state.

@@ -16,6 +16,7 @@ from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, pars
 from swarmbus.client.secrets_configs import Configs, Secrets
 from swarmbus.kit.errors import reject
 from swarmbus.kit.model.objects import Config, Secret
+from swarmbus.kit.model.objects_part import list_rotation_notes
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, DriverConfig, SecretSpec
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.text_files import format_secret_path, read_file, read_stream
@@ -162,7 +163,7 @@ class SecretOrConfigCommands:
         held = await describe_held_rotations(context.client, rotation.services)
         users = ", ".join(sorted({*rotation.services} - held.keys())) or "none"
         context.output.print_to_stderr(f"version {result.number}; services being updated: {users}")
-        context.output.print_warnings(held.values())
+        context.output.print_warnings((*held.values(), *list_rotation_notes(old.spec.annotations)))
 
     # -- update
 

@@ -24,6 +24,10 @@ PART: Final = ObjectsPart(
             label="swarmbus.database.name",
             internal_secret_suffixes=("-archiver-password", ".member-password"),
             get_volume_series=get_archive_series,
+            rotation_notes={
+                "-password": "this restarts database {name}; `swarmctl db rotate {name}` needs no restart",
+                "-archiver-password": "this also replaces the passwords of any additional roles of database {name}",
+            },
         ),
     ),
     sensitive_labels=("swarmbus.database.remote-backup",),

@@ -8,7 +8,9 @@ from typing import Final
 
 from swarmbus.features.databases.core.declarations import NOUN, DeclaredDatabase, parse_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
-from swarmbus.features.databases.records import Engine, RemoteBackup
+from swarmbus.features.databases.core.logins import parse_access
+from swarmbus.features.databases.core.settings import find_setting_problems, normalize_locale
+from swarmbus.features.databases.records import Access, Engine, RemoteBackup
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.workloads.constraints import parse_constraint
@@ -20,7 +22,7 @@ from swarmbus.spec.suggestions import did_you_mean
 from swarmbus.spec.value_types import parse_bool
 
 KEY: Final = "x-database"
-KEYS: Final = ("engine", "name", "as", "extensions", "backup", "public", "ha")
+KEYS: Final = ("engine", "name", "as", "extensions", "backup", "public", "ha", "roles", "settings", "locale")
 BACKUP_KEYS: Final = ("to", "secrets", "keep")
 HISTORY_DAYS_MAX: Final = 365
 _UNSUPPORTED: Final = {
@@ -68,7 +70,7 @@ def read_database_entry(entry: YamlElement) -> DeclaredDatabase:
     is_highly_available = scalars.parse_field(fields, "ha", parse_bool, False) if "ha" in fields else None
     if engine is not Engine.POSTGRES:
         ha = fields["ha"] if is_highly_available else None
-        for each in filter(None, (fields.get("extensions"), backup.get("keep"), ha)):
+        for each in filter(None, (*map(fields.get, ("extensions", "roles", "locale")), backup.get("keep"), ha)):
             each.add_error("applies only to PostgreSQL", hint="remove it")
     memory_bytes, constraints = _read_deploy_section(outer.get("deploy"))
     if "mem_limit" in outer:
@@ -86,7 +88,23 @@ def read_database_entry(entry: YamlElement) -> DeclaredDatabase:
         is_highly_available=is_highly_available,
         memory_bytes=memory_bytes,
         constraints=constraints,
+        roles=_read_roles(fields["roles"]) if "roles" in fields else None,
+        settings=_read_settings(fields["settings"], engine) if "settings" in fields else None,
+        locale=normalize_locale(fields["locale"].as_text()) if "locale" in fields else None,
     )
+
+
+def _read_roles(element: YamlElement) -> dict[str, Access]:
+    return {name: each.parse_or_default(parse_access, Access.READ) for name, each in element.as_mapping().items()}
+
+
+def _read_settings(element: YamlElement, engine: Engine) -> dict[str, str]:
+    fields = element.as_mapping()
+    settings = {name: each.as_text() for name, each in fields.items()}
+    for name, text in settings.items():
+        for problem in find_setting_problems(engine, {name: text}):
+            fields[name].add_error(problem.reason, text, problem.hint)
+    return settings
 
 
 def _read_keys(

@@ -10,9 +10,10 @@ from swarmbus.features.databases.workflows.changes import CHANGE, CREATION
 from swarmbus.features.databases.workflows.promote import PROMOTION
 from swarmbus.features.databases.workflows.removal import REMOVAL
 from swarmbus.features.databases.workflows.restore import RESTORE
+from swarmbus.features.databases.workflows.rotation import ROTATION
 from swarmbus.features.databases.workflows.upgrade import UPGRADE
 from swarmbus.operations.stored.kinds import OperationsPart
 
 PART: Final = OperationsPart(
-    kinds=(CREATION, CHANGE, REMOVAL, RESTORE, PROMOTION, UPGRADE, ADOPTION, MOVE_ARCHIVER, EXPIRE_ARCHIVE)
+    kinds=(CREATION, CHANGE, REMOVAL, RESTORE, PROMOTION, UPGRADE, ADOPTION, ROTATION, MOVE_ARCHIVER, EXPIRE_ARCHIVE)
 )

@@ -38,6 +38,8 @@ class DataStoreType(Struct, frozen=True, kw_only=True):
 
     They have the same data, so they are protected like that volume, although no service mounts them.
     """
+    rotation_notes: Mapping[str, str] = {}
+    """The warning for ``secret rotate``, by the suffix of the secret's name. ``{name}`` is the main service."""
 
 
 class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
@@ -87,6 +89,12 @@ def get_data_store_name(annotations: Annotations) -> str:
 
 def get_volume_series(name: str) -> str:
     return next(filter(None, (each.get_volume_series(name) for each in _list_data_store_types())), "")
+
+
+def list_rotation_notes(secret: Annotations) -> list[str]:
+    name = get_data_store_name(secret)
+    notes = (x for each in _list_data_store_types() if each.label in secret.labels for x in each.rotation_notes.items())
+    return [text.format(name=name) for suffix, text in notes if secret.name == name + suffix]
 
 
 def is_internal_secret(annotations: Annotations) -> bool:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from swarmbus.kit.messages.control import TaskCount
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
+from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState, Role, TaskState
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.web.core.dashboard_state import is_reachable_manager
+
+_WHOLE_NUMBER = re.compile(r"-?[0-9]{1,19}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +28,7 @@ class ClusterMetricsInput:
     tasks: tuple[TaskCount, ...]
     secrets: int
     configs: int
+    reports: tuple[TaskReport, ...] = ()
 
 
 def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
@@ -83,7 +88,24 @@ def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
             {(node.description.hostname,): round(node.certificate.not_after) for node in present},
             "node",
         ),
+        _build_gauge_family(
+            "swarmbus_task_fact",
+            "Whole numbers in the current status reports of tasks, such as a database's connections",
+            _select_numeric_facts(inventory.reports),
+            "service",
+            "task",
+            "fact",
+        ),
     ]
+
+
+def _select_numeric_facts(reports: tuple[TaskReport, ...]) -> dict[tuple[str, ...], int]:
+    return {
+        (each.service_name, each.task_id, name): int(text)
+        for each in reports
+        for name, text in each.report.facts.items()
+        if not each.is_stale and _WHOLE_NUMBER.fullmatch(text)
+    }
 
 
 def _build_gauge_family(name: str, text: str, values: Mapping[tuple[str, ...], int], *labels: str) -> MetricFamily:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import platform
+from contextlib import suppress
 from pathlib import Path
 
 from aiohttp import web
@@ -12,9 +14,11 @@ from swarmbus import VERSION
 from swarmbus.client.credential import managers_among
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.workloads.task_reports import get_status_command
 from swarmbus.kit.runtime.telemetry.prometheus_format import CONTENT_TYPE, format_prometheus_metrics
 from swarmbus.web.core import to_docker, versions
 from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
@@ -27,6 +31,7 @@ _ENGINE_HEADERS = ("Builder-Version",)
 """Additional engine headers that clients read from a ping response."""
 _UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers")
 """This file exists only on hosts that use cgroup v2 exclusively."""
+_REPORTS_TIMEOUT_S = 2.0
 _NO_COMMIT = {"ID": "", "Expected": ""}
 
 
@@ -164,11 +169,16 @@ class SystemHandlers:
         client = self._context.client
         secrets = [each for each in await client.secrets.list(stale=True) if each.superseded_by is None]
         configs = [each for each in await client.configs.list(stale=True, bare=True) if each.superseded_by is None]
+        services, reports = await client.services.list(stale=True), tuple[TaskReport, ...]()
+        if any(get_status_command(each.spec.task) for each in services):
+            with suppress(SwarmError, TimeoutError):  # Only the leader has the reports.
+                reports = await asyncio.wait_for(client.services.status_reports(), _REPORTS_TIMEOUT_S)
         inventory = ClusterMetricsInput(
             node_id=self._context.node_facts.node_id,
             cluster_id=(await client.clusters.get(stale=True)).id,
             nodes=await client.nodes.list(Filters(archived=True), stale=True),
-            services=await client.services.list(stale=True),
+            services=services,
+            reports=reports,
             tasks=await client.tasks.counts(stale=True),
             secrets=len(secrets),
             configs=len(configs),

@@ -57,6 +57,13 @@ def test_roles_have_their_access_to_present_and_future_tables(server: DatabaseSe
     assert server.query("select lo_create(0) > 0; drop table s.late") == "t"
 
 
+def test_imported_role_does_not_become_login(server: DatabaseServer) -> None:
+    server.query_as_superuser("create role web; grant web to app")
+    change = b'{"configuration": {"roles": {"web": {"access": "read"}}}}'
+    assert "another name" in server.fail_program("configure", stdin=change)[1]
+    assert server.query("select rolcanlogin from pg_roles where rolname = 'web'") == "f"
+
+
 def test_settings_are_reloaded_or_rejected_together(server: DatabaseServer) -> None:
     rules = {name: rule for name, rule in ALLOWED_SETTINGS[Engine.POSTGRES].items() if name not in START_SETTINGS}
     for limit in ("least", "most"):

@@ -42,6 +42,7 @@ from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
+from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 
@@ -121,6 +122,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     LEASE_SCOPE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # An operator's native process is confined, so its read-only mounts are always enforced.
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
+    RELOADED_SECRET_LABEL: ON_SERVICES,
     ROUTE_TO_LABEL: ON_SERVICES,
     GENERATED_LABEL: ON_SERVICES,
     ONE_OFF_LABEL: ON_SERVICES,

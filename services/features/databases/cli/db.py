@@ -6,6 +6,8 @@ import argparse
 import sys
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.terminal import relay_session
@@ -21,9 +23,11 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.cli.subcommands.exec import get_command_exit_code, parse_command_env
-from swarmbus.features.databases.cli import attach, engines, output, recipe, recovery, task
+from swarmbus.features.databases.cli import administration, attach, engines, output, recipe, recovery, task
+from swarmbus.features.databases.cli.administration import add_name_argument, add_role_arguments
 from swarmbus.features.databases.core.definitions import has_archiver
-from swarmbus.features.databases.records import HISTORY_DAYS, Database
+from swarmbus.features.databases.core.logins import parse_access
+from swarmbus.features.databases.records import APP_ROLE, HISTORY_DAYS, Database
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup, removal
 from swarmbus.features.databases.workflows.expiry import is_expiring
@@ -36,10 +40,6 @@ from swarmbus.kit.model.syntax.value_parsing import parse_size_bytes
 from swarmbus.operations.context import fetch_cluster_time
 
 _DAY_S: Final = 86400
-
-
-def _add_name_argument(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the database")
 
 
 def _add_wait_flags(parser: CommandParser) -> None:
@@ -56,6 +56,18 @@ def _add_setting_flags(parser: CommandParser) -> None:
     )
     add_repeatable_flag(
         parser, "--extension", metavar="NAME", help="create a PostgreSQL extension, such as vector (repeatable)"
+    )
+    add_repeatable_flag(
+        parser,
+        "--role",
+        metavar="ROLE=ACCESS",
+        help="add a PostgreSQL login with read, write, or owner access (repeatable)",
+    )
+    add_repeatable_flag(
+        parser,
+        "--set",
+        metavar="SETTING=VALUE",
+        help="change a setting, such as work_mem=16MB or maxmemory-policy=allkeys-lru (repeatable)",
     )
     parser.add_argument("--node", metavar="NODE", help="run the server only on this node")
     add_repeatable_flag(
@@ -116,6 +128,8 @@ async def _read_settings(context: Context, flags: argparse.Namespace) -> managem
         history_days=None if history_days is None else int(history_days),
         is_public=None if flags.public is None else flags.public == "true",
         is_highly_available=None if flags.ha is None else flags.ha == "true",
+        roles={name: parse_access(x, f"--role {name}") for name, x in parsing.pairs(flags.role, "--role").items()},
+        engine_settings=parsing.pairs(flags.set, "--set"),
         backup_to=flags.backup_to,
         backup_secrets=parsing.pairs(flags.backup_secret, "--backup-secret"),
     )
@@ -126,7 +140,7 @@ def _read_timeout(flags: argparse.Namespace) -> float | None:
 
 
 def _add_create_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
+    add_name_argument(parser)
     parser.add_argument(
         "--engine", metavar="ENGINE", help="postgres, postgres:MAJOR, or valkey (default: the newest postgres)"
     )
@@ -137,6 +151,9 @@ def _add_create_arguments(parser: CommandParser) -> None:
         "--attach", metavar="APP", help="then attach the database to an application, a stack, or a service"
     )
     attach.add_env_flag(parser)
+    parser.add_argument(
+        "--locale", metavar="LOCALE", help="sort text by this ICU locale, such as en-US (default: by code point)"
+    )
     _add_setting_flags(parser)
     parser.declare_requirement("--env", requires="--attach")
     parser.declare_requirement("--backup-secret", requires="--backup-to")
@@ -145,6 +162,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
 
 async def _create_database(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
+    settings = replace(settings, locale=flags.locale)
     stack = flags.stack if flags.attach is None else await attach.choose_stack(context, flags)
     database = await management.run_creation(context, flags.name, flags.engine, stack, settings)
     context.output.print_line(database.name)
@@ -164,14 +182,35 @@ async def _create_database(context: Context, flags: argparse.Namespace) -> Comma
 
 
 def _add_update_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
+    add_name_argument(parser)
     _add_setting_flags(parser)
+    add_repeatable_flag(parser, "--role-rm", metavar="ROLE", help="remove a login, and end its sessions (repeatable)")
+    add_repeatable_flag(parser, "--unset", metavar="SETTING", help="restore a setting's default (repeatable)")
     add_boolean_flag(parser, "--allow-downgrade", help="install the locked minor version even if it is older")
     parser.declare_clearable("--constraint", "--backup-to")
 
 
+async def _read_changes(context: Context, flags: argparse.Namespace) -> management.Settings:
+    settings = await _read_settings(context, flags)
+    if not (flags.role_rm or flags.unset):
+        return settings
+    database = await lifecycle.get_database(context, flags.name)
+    for flag, names, existing, added in (
+        ("--role-rm", flags.role_rm, database.roles, settings.roles),
+        ("--unset", flags.unset, database.settings, settings.engine_settings),
+    ):
+        for name in (each for each in names if each in added or each not in existing):
+            reason = "is also set by this command" if name in added else f"is not set for {database.name}"
+            raise InvalidArgument.at(flag, reason, name, f"see `swarmctl db inspect {database.name}`")
+    return replace(
+        settings,
+        roles={**settings.roles, **dict.fromkeys(flags.role_rm)},
+        engine_settings={**settings.engine_settings, **dict.fromkeys(flags.unset)},
+    )
+
+
 async def _update_database(context: Context, flags: argparse.Namespace) -> None:
-    settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
+    settings, timeout_s = await _read_changes(context, flags), _read_timeout(flags)
     database = await management.run_update(
         context, flags.name, settings, timeout_s=timeout_s, allows_downgrade=flags.allow_downgrade
     )
@@ -179,7 +218,7 @@ async def _update_database(context: Context, flags: argparse.Namespace) -> None:
 
 
 def _add_switchover_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
+    add_name_argument(parser)
     parser.add_argument("--to", metavar="NODE", help="node of the standby that takes over (default: any standby)")
 
 
@@ -189,7 +228,7 @@ async def _switch_over(context: Context, flags: argparse.Namespace) -> None:
 
 
 def _add_start_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
+    add_name_argument(parser)
     _add_wait_flags(parser)
 
 
@@ -242,7 +281,7 @@ async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
 
 
 def _add_inspect_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
+    add_name_argument(parser)
     add_json_flag(parser)
 
 
@@ -253,7 +292,9 @@ async def _inspect_database(context: Context, flags: argparse.Namespace) -> None
 
 
 async def _print_url(context: Context, flags: argparse.Namespace) -> None:
-    context.output.print_line(await management.fetch_url(context, flags.name))
+    context.output.print_line(
+        await management.fetch_url(context, flags.name, APP_ROLE if flags.role is None else flags.role)
+    )
 
 
 async def _connect(context: Context, flags: argparse.Namespace) -> int:
@@ -295,7 +336,7 @@ async def _test_restore(context: Context, flags: argparse.Namespace) -> None:
 
 
 def _add_remove_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
+    add_name_argument(parser)
     parser.add_argument("--confirm", metavar="NAME", help="the database's name, to confirm without a prompt")
     add_boolean_flag(parser, "-f", "--force", help="remove the database even if it is attached to a service")
 
@@ -343,7 +384,7 @@ COMMANDS: Final = (
         run=_inspect_database,
     ),
     Command(
-        name="url", summary="print a database's URL with its password", arguments=_add_name_argument, run=_print_url
+        name="url", summary="print a database's URL with its password", arguments=add_role_arguments, run=_print_url
     ),
     Command(
         name="connect",
@@ -358,9 +399,7 @@ COMMANDS: Final = (
         arguments=_add_update_arguments,
         run=_update_database,
     ),
-    Command(
-        name="stop", summary="stop a database, and keep its data", arguments=_add_name_argument, run=_stop_database
-    ),
+    Command(name="stop", summary="stop a database, and keep its data", arguments=add_name_argument, run=_stop_database),
     Command(name="start", summary="start a stopped database", arguments=_add_start_arguments, run=_start_database),
     Command(
         name="switchover",
@@ -368,11 +407,11 @@ COMMANDS: Final = (
         arguments=_add_switchover_arguments,
         run=_switch_over,
     ),
-    Command(name="backup", summary="take a full backup now", arguments=_add_name_argument, run=_back_up),
+    Command(name="backup", summary="take a full backup now", arguments=add_name_argument, run=_back_up),
     Command(
         name="test-restore",
         summary="test that a database's archive can be restored",
-        arguments=_add_name_argument,
+        arguments=add_name_argument,
         run=_test_restore,
     ),
     Command(
@@ -382,6 +421,7 @@ COMMANDS: Final = (
         run=_remove_database,
         aliases=("remove",),
     ),
+    *administration.COMMANDS,
     *recovery.COMMANDS,
     *attach.COMMANDS,
     *engines.COMMANDS,

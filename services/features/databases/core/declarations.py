@@ -8,7 +8,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.records import Database, Engine, RemoteBackup
+from swarmbus.features.databases.core.logins import build_roles
+from swarmbus.features.databases.core.settings import START_SETTINGS
+from swarmbus.features.databases.records import Access, Database, Engine, RemoteBackup
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.value import Value
 
@@ -32,6 +34,9 @@ class DeclaredDatabase(Value, frozen=True, kw_only=True):
     is_highly_available: bool | None = None
     memory_bytes: int = 0
     constraints: tuple[str, ...] = ()
+    roles: dict[str, Access] | None = None
+    settings: dict[str, str] | None = None
+    locale: str | None = None
 
 
 def parse_prefix(text: str, path: str) -> str:
@@ -61,7 +66,7 @@ def choose_prefix(engine: Engine, name: str, taken: Container[str]) -> str:
 def apply_declaration(database: Database, declared: DeclaredDatabase, entry: str) -> Database:
     """Return a definition with the settings of the entry with this name. The instance never changes.
 
-    Removing a key never removes an extension, a backup, or the standbys, because the data may depend on them. A
+    Removing a key never removes an extension, a backup, the roles, the engine's settings, or the standbys. A
     database that a command created keeps the other settings too, until the file first changes it.
     """
     ha = declared.is_highly_available
@@ -73,6 +78,9 @@ def apply_declaration(database: Database, declared: DeclaredDatabase, entry: str
         is_highly_available=database.is_highly_available if ha is None else ha,
         memory_bytes=declared.memory_bytes or (0 if is_owned else database.memory_bytes),
         constraints=declared.constraints or (() if is_owned else database.constraints),
+        roles=database.roles if declared.roles is None else build_roles(declared.roles, database.roles),
+        settings=database.settings if declared.settings is None else declared.settings,
+        locale=database.locale if declared.locale is None else declared.locale,
         history_days=declared.history_days or database.history_days,
         remote_backup=declared.remote_backup or database.remote_backup,
     )
@@ -93,6 +101,13 @@ def describe_changes(old: Database, new: Database) -> Iterator[str]:
         yield f"memory limit {_format_limit(old.memory_bytes)} → {_format_limit(new.memory_bytes)}"
     if old.constraints != new.constraints:
         yield f"constraints {', '.join(old.constraints) or 'none'} → {', '.join(new.constraints) or 'none'}"
+    for name in sorted(x for x in {*old.roles, *new.roles} if old.roles.get(x) != new.roles.get(x)):
+        yield f"role {name} gets {new.roles[name].access} access" if name in new.roles else f"removes role {name}"
+    for name in sorted(x for x in {*old.settings, *new.settings} if old.settings.get(x) != new.settings.get(x)):
+        effect = ", with a restart" if name in START_SETTINGS else ""
+        yield f"{name} {old.settings.get(name, 'default')} → {new.settings.get(name, 'default')}{effect}"
+    if not old.is_reloadable and (old.roles, old.settings) != (new.roles, new.settings):
+        yield "restarts"
     if old.history_days != new.history_days:
         yield f"history {old.history_days}d → {new.history_days}d"
     if old.remote_backup != new.remote_backup:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from swarmbus.features.databases.core import attaching, definitions
 from swarmbus.features.databases.core.declarations import NOUN, URL_PREFIXES, choose_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
+from swarmbus.features.databases.core.settings import select_valid_settings
 from swarmbus.features.databases.core.variable_templates import TEMPLATES_MAX, check_templates
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
@@ -48,8 +49,12 @@ def restrict_need(need: DatabaseNeed) -> DatabaseNeed:
     major_version = need.major_version if need.major_version in ENGINE_VERSIONS[engine] else 0
     if need.major_version and not major_version and engine is Engine.POSTGRES:
         lacking.append(f"version {need.major_version}")
+    settings = select_valid_settings(engine, need.settings)
+    lacking += (f"that value of {name}" for name in need.settings if name not in settings)
     source = f"{need.source}; not available: {', '.join(lacking)}" if lacking else need.source
-    return need._replace(source=source, variables=templates, extensions=extensions, major_version=major_version)
+    return need._replace(
+        source=source, variables=templates, extensions=extensions, major_version=major_version, settings=settings
+    )
 
 
 async def list_databases(context: Context, file: StackFile, stack: StackState) -> tuple[KnownDatabase, ...]:
@@ -104,7 +109,7 @@ async def plan_databases(
                 confine=any(is_confined(each.task) for each in file.services),
                 taken_ports=ports,
             )
-            database = replace(database, extensions=need.extensions)
+            database = replace(database, extensions=need.extensions, settings=dict(need.settings))
             await management.check_settings(context, database, None)
             ports.add(database.port)
         elif database.stack != file.name or not await lifecycle.can_continue(context, database):

@@ -38,6 +38,7 @@ from swarmbus.features.databases.task_contract import (
     Period,
     Program,
 )
+from swarmbus.features.databases.workflows.configuration import prepare_configuration, reconfigure
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, keeps_newer_runtime
 from swarmbus.kit.convergence.verdicts import build_timeout_error, build_wait_error
 from swarmbus.kit.errors import (
@@ -66,6 +67,7 @@ from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS, is_confined
+from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
 from swarmbus.operations.task_replacements import explain_failed_start
@@ -211,6 +213,7 @@ async def new_database(
         declared_as=declared_as,
         has_network=confine or choose_stack_network_driver(nodes) == OVERLAY,
         is_confined=confine,
+        is_reloadable=True,
         is_preview=is_preview,
     )
 
@@ -292,6 +295,7 @@ async def apply_database(
     if current is not None and definitions.is_archive_of(database.instance, archive := current.instance.archive_volume):
         # The archiver may have moved since the caller read the definition.
         database = replace(database, instance=replace(database.instance, archive_volume=archive))
+    database = prepare_configuration(database, current)
     if base is not None and current is not None:
         database = merge_settings(base, database, current)
     await _check_change(context, database, origin, server, current)
@@ -449,7 +453,8 @@ async def _apply_server(
         merged = await _with_terms(context, merged, current, periods)
         spec = specs.build_server_spec(merged, references, origin, node_id=None if origin is None else node_id)
         with suppress(Conflict):
-            return merged, await _store_service(context.client, server, spec)
+            async with reconfigure(context, current, merged):
+                return merged, await _store_service(context.client, server, spec)
     raise Conflict(f"database {database.name} is being changed by another command: try again")
 
 
@@ -494,6 +499,9 @@ async def _store_service(client: Client, stored: Service | None, spec: ServiceSp
         await client.services.create(spec)
         return True
     spec = replace(spec, task=replace(spec.task, force_update=stored.spec.task.force_update))
+    if versions := stored.spec.annotations.labels.get(RELOADED_SECRET_LABEL):
+        labels = {**spec.annotations.labels, RELOADED_SECRET_LABEL: versions}
+        spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
     # Storing the same spec resumes the update of members that a failure has paused.
     is_paused = stored.update_status is not None and stored.update_status.state is UpdateState.PAUSED
     if spec != stored.spec or is_paused:

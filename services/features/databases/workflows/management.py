@@ -11,11 +11,14 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.logins import build_roles
 from swarmbus.features.databases.core.placement import check_high_availability
-from swarmbus.features.databases.records import Database, Engine, RemoteBackup
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE
+from swarmbus.features.databases.core.settings import normalize_locale
+from swarmbus.features.databases.records import APP_ROLE, Access, Database, Engine, RemoteBackup, Role
+from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, RUN_DIRECTORY, Program
 from swarmbus.features.databases.workflows import availability, lifecycle, operations, removal
 from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database
+from swarmbus.features.databases.workflows.configuration import check_configuration
 from swarmbus.features.databases.workflows.remote_backup import (
     check_remote_backup,
     start_first_backup,
@@ -30,7 +33,11 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfie
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 
 _ENGINE_NAMES: Final = {"postgres": Engine.POSTGRES, "postgresql": Engine.POSTGRES, "valkey": Engine.VALKEY}
-_READ_PASSWORD: Final = ("/bin/sh", "-c", f'cat "$SWARMBUS_SECRETS_DIR"/{APP_PASSWORD_FILE}')
+_READ_PASSWORD: Final = (
+    "/bin/sh",
+    "-c",
+    f'cat {RUN_DIRECTORY}/{APP_PASSWORD_FILE} 2>/dev/null || cat "$SWARMBUS_SECRETS_DIR"/{APP_PASSWORD_FILE}',
+)
 
 
 class Settings(Value, frozen=True, kw_only=True):
@@ -46,6 +53,11 @@ class Settings(Value, frozen=True, kw_only=True):
     backup_to: str | None = None
     """An empty string stops the remote copies."""
     backup_secrets: Mapping[str, str] = {}
+    roles: Mapping[str, Access | None] = {}
+    """None removes a role."""
+    engine_settings: Mapping[str, str | None] = {}
+    """None restores a default."""
+    locale: str | None = None
 
     def apply(self, database: Database) -> Database:
         """Return a definition with these settings. Raises InvalidArgument."""
@@ -63,6 +75,12 @@ class Settings(Value, frozen=True, kw_only=True):
         fields = ("memory_bytes", "constraints", "history_days", "is_public", "is_highly_available")
         given = {name: value for name in fields if (value := getattr(self, name)) is not None}
         extensions = tuple(dict.fromkeys((*database.extensions, *self.extensions)))
+        access = {**{name: each.access for name, each in database.roles.items()}, **self.roles}
+        given["roles"] = build_roles({name: each for name, each in access.items() if each}, database.roles)
+        given["settings"] = {
+            name: x for name, x in {**database.settings, **self.engine_settings}.items() if x is not None
+        }
+        given["locale"] = database.locale if self.locale is None else normalize_locale(self.locale)
         return replace(database, extensions=extensions, remote_backup=remote, **given)
 
 
@@ -122,6 +140,8 @@ async def run_update(
     # A new alias or library restarts the server, which a user who changes only a setting doesn't expect.
     server = await context.client.services.get(existing.name)
     refreshes = settings == Settings() or bool(find_update(existing, server, await fetch_stored_locks(context)))
+    if settings == Settings():
+        database = replace(database, is_reloadable=True)
     if existing.lacks_host_name and settings == Settings():
         database = replace(database, lacks_host_name=False)
         context.output.print_to_stderr(
@@ -191,6 +211,7 @@ async def finish_change(
         await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
     if waits:
         await start_first_backup(context, database)
+        await check_configuration(context, database.name)
     if not waits or not definitions.has_archiver(database):
         return
     if database.is_stopped:
@@ -243,11 +264,30 @@ async def fetch_status(context: Context, name: str) -> DatabaseStatus:
     raise NotFound(f"database {name!r} was removed")
 
 
-async def fetch_url(context: Context, name: str) -> str:
-    """Return a URL that works on every node. The API never returns a secret, so this reads it in the server's task."""
+async def fetch_url(context: Context, name: str, role: str = APP_ROLE) -> str:
+    """Return a URL that works on every node."""
     database = await lifecycle.get_database(context, name)
-    password = await lifecycle.run_in_task(context, await lifecycle.find_server_task(context, database), _READ_PASSWORD)
-    return specs.format_url(database, quote(password.removesuffix(b"\n"), safe=""))
+    return specs.format_url(database, quote(await fetch_password(context, database, role), safe=""), user=role)
+
+
+async def fetch_password(context: Context, database: Database, role: str = APP_ROLE) -> str:
+    """The API never returns a secret, so this reads it in the server's task."""
+    if role == APP_ROLE:
+        output = await lifecycle.run_in_task(
+            context, await lifecycle.find_server_task(context, database), _READ_PASSWORD
+        )
+    else:
+        get_role(database, role)
+        output = await lifecycle.run_in_server(context, database, Program.PASSWORD, role)
+    return output.decode(errors="replace").removesuffix("\n")
+
+
+def get_role(database: Database, name: str) -> Role:
+    if name not in database.roles:
+        error = NotFound(f"database {database.name} has no additional role {name!r}")
+        error.add_note(f"`swarmctl db inspect {database.name}` lists its roles")
+        raise error
+    return database.roles[name]
 
 
 async def choose_stack(context: Context, name: str) -> str:
@@ -368,13 +408,13 @@ async def list_databases(client: Client) -> tuple[DatabaseStatus, ...]:
 
 
 @Workflow
-async def get_database_url(client: Client, name: str) -> str:
+async def get_database_url(client: Client, name: str, *, role: str = "app") -> str:
     """Return a database's URL with its password, as ``swarmctl db url`` does. The URL works on the cluster's nodes.
 
     Raises NotFound, PermissionDenied if the user can't run commands in the server's task, or FailedPrecondition if the
     server isn't running.
     """
-    return await fetch_url(Context(client, CallbackReporter(None)), name)
+    return await fetch_url(Context(client, CallbackReporter(None)), name, role)
 
 
 @Workflow

@@ -37,6 +37,8 @@ class DatabaseNeed(NamedTuple):
     """The name in a manifest, which distinguishes several databases of one kind."""
     major_version: int = 0
     extensions: tuple[str, ...] = ()
+    settings: Mapping[str, str] = MappingProxyType({})
+    """The engine's settings that a manifest specifies, or that are its platform's defaults."""
 
 
 class KnownDatabase(NamedTuple):

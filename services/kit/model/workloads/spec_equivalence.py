@@ -14,6 +14,8 @@ from swarmbus.kit.model.specs import EndpointSpec, HealthCheck, IngressConfig, P
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.syntax.hostname import format_hosts_entry
 
+RELOADED_SECRET_LABEL = "swarmbus.reloaded-secret"
+"""A service label with the IDs of a secret's versions between which its tasks switch without a restart."""
 _DEFAULT_INGRESS = IngressConfig()
 _DEFAULT_CHECK = HealthCheck()
 
@@ -21,8 +23,20 @@ _DEFAULT_CHECK = HealthCheck()
 def is_same_work(old: SpecVersion | ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether tasks of a stored template or an earlier spec are equivalent to those of a new spec."""
     return endpoint_of_tasks(old.endpoint) == endpoint_of_tasks(new.endpoint) and are_task_specs_equivalent(
-        old.task, new.task
+        _with_reloaded_secret(old.task, new), new.task
     )
+
+
+def _with_reloaded_secret(old: TaskSpec, new: ServiceSpec) -> TaskSpec:
+    if RELOADED_SECRET_LABEL not in new.annotations.labels:
+        return old
+    versions = new.annotations.labels[RELOADED_SECRET_LABEL].split()
+    ids = {each.secret_name: each.secret_id for each in new.task.container.secrets if each.secret_id in versions}
+    secrets = tuple(
+        replace(each, secret_id=ids.get(each.secret_name, each.secret_id)) if each.secret_id in versions else each
+        for each in old.container.secrets
+    )
+    return replace(old, container=replace(old.container, secrets=secrets))
 
 
 def is_same_code(old: SpecVersion | ServiceSpec, new: ServiceSpec) -> bool:

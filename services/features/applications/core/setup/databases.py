@@ -254,6 +254,7 @@ def _plan_database(need: DatabaseNeed, state: AppState, taken: Collection[str], 
         engine += f":{need.major_version}" if need.major_version else ""
         options = "" if engine == "postgres" else f" --engine {engine}"
         options += "".join(f" --extension {shlex.quote(each)}" for each in need.extensions)
+        options += "".join(f" --set {shlex.quote('='.join(each))}" for each in need.settings.items())
         # Only a deployment can create a database that expires with its preview.
         command = "" if state.is_preview else f"swarmctl db create {name}{options} --attach {app}{flags}"
         return SetupItem(subject, need.source, command, database=DatabaseSetup(name, need), needs_deployment=True)

@@ -68,7 +68,7 @@ _SERVICE_KEYS: Final = frozenset({
 })  # fmt: skip  # several items per line
 _DATABASE_KEYS: Final = frozenset({
     "type", "name", "postgresMajorVersion", "databaseName", "user", "plan", "region", "ipAllowList", "diskSizeGB",
-    "previewPlan", "previewDiskSizeGB", "storageAutoscalingEnabled",
+    "previewPlan", "previewDiskSizeGB", "storageAutoscalingEnabled", "maxmemoryPolicy",
 })  # fmt: skip  # several items per line
 _REMEDIES: Final = {
     "scaling": f"use deploy.x-autoscale {IN_STACK_FILE}",
@@ -80,7 +80,7 @@ _REMEDIES: Final = {
     "headers": "set the headers in a proxy in front of the site",
 }
 _DATABASE_REMEDIES: Final = dict.fromkeys(
-    ("highAvailability", "readReplicas", "maxmemoryPolicy", "persistenceMode", "connectionPool"),
+    ("highAvailability", "readReplicas", "persistenceMode", "connectionPool"),
     "`swarmctl db update --help` lists the settings of a database",
 )
 
@@ -301,4 +301,6 @@ def _list_databases(
         ignored.add_others(settings, _DATABASE_KEYS, _DATABASE_REMEDIES)
         label = re.sub(r"[^a-z0-9]+", "-", name.lower())[:24].strip("-")
         version = get_number(settings.get("postgresMajorVersion")) or 0
-        yield DatabaseNeed(kind, f"{label} in {RENDER_YAML}", templates, name=label, major_version=version)
+        need = DatabaseNeed(kind, f"{label} in {RENDER_YAML}", templates, name=label, major_version=version)
+        policy = {"maxmemory-policy": get_text(settings.get("maxmemoryPolicy")) or "allkeys-lru"}  # Render's default
+        yield need._replace(settings=policy) if kind is DatabaseKind.REDIS else need

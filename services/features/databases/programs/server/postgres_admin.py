@@ -24,6 +24,7 @@ from swarmbus.features.databases.programs.server.postgres_logins import (
     copy_app_settings,
     end_sessions,
     grant_access,
+    list_imported_roles,
     set_up_logins,
 )
 from swarmbus.features.databases.programs.server.postgres_process import RELOADED_SETTINGS, choose_settings
@@ -88,7 +89,7 @@ def apply_settings(task: ServerTask, admin: Connection, configuration: Configura
 def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) -> None:
     # Each new primary repeats these commits, so they don't wait for a standby.
     with Connection(task, timeout_s=_TIMEOUT_S, is_local=True) as admin:
-        if errors := apply_settings(task, admin, new.configuration):
+        if errors := apply_settings(task, admin, new.configuration) + _find_taken_names(admin, new.configuration):
             raise InvalidArgument("; ".join(errors))
         if _is_standby(admin):
             return
@@ -100,6 +101,11 @@ def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) 
         if new.password == old.next_password != old.password:
             end_sessions(admin, choose_login(old.password))
             end_sessions(admin, APP_ROLE, measure_rotation_s(task))
+
+
+def _find_taken_names(admin: Connection, configuration: Configuration) -> list[str]:
+    taken = sorted(configuration.roles.keys() & list_imported_roles(admin))
+    return [f"an import has created a role {name}, so the login needs another name" for name in taken]
 
 
 def _is_standby(admin: Connection) -> bool:
@@ -116,6 +122,7 @@ def _maintain(task: ServerTask, admin: Connection) -> Iterator[str]:
     """Apply the configuration to what an import, a migration, or a rewind has changed, and yield the errors."""
     with lock_configuration(task) as wanted:
         yield from apply_settings(task, admin, wanted.configuration)
+        yield from _find_taken_names(admin, wanted.configuration)
         try:
             if not _is_standby(admin):
                 admin.execute("SET lock_timeout = '2s'")

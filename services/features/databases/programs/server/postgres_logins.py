@@ -100,7 +100,10 @@ def set_up_logins(task: ServerTask, admin: Connection, wanted: TaskConfiguration
     """Set every login's password and group in one transaction, and end the sessions that have lost access."""
     path = task.run_directory / CONSOLE_PASSWORD_FILE
     console_password = read_text_or_empty(path) or secrets.token_hex(24)
-    roles = {name: role for name, role in wanted.configuration.roles.items() if is_role_name(name)}
+    imported = list_imported_roles(admin)
+    roles = {
+        name: role for name, role in wanted.configuration.roles.items() if is_role_name(name) and name not in imported
+    }
     groups = {SECOND_LOGIN: APP_ROLE, CONSOLE_LOGIN: APP_ROLE} | {name: _GROUPS[x.access] for name, x in roles.items()}
     # During a rotation, the other login keeps the password that PostgreSQL has stored.
     passwords = {} if wanted.configuration.next_password_hash else {APP_ROLE: wanted.password, SECOND_LOGIN: ""}
@@ -132,13 +135,17 @@ def set_up_logins(task: ServerTask, admin: Connection, wanted: TaskConfiguration
                 admin.execute(f"DROP ROLE {quote_name(name)}")
 
 
+def list_imported_roles(admin: Connection) -> list[str]:
+    """Return the roles that the application can assume. They can own tables, so none of them becomes a login."""
+    return admin.fetch_column(f"SELECT rolname FROM pg_roles WHERE pg_has_role('{APP_ROLE}', oid, 'MEMBER')")
+
+
 def _build_access_statements(role: str, group: str | None) -> list[str]:
     statements = [f"REVOKE {LOGIN_GROUP}, {', '.join(_GROUPS.values())} FROM {role}", f"ALTER ROLE {role} RESET ALL"]
     if group is None:
         return [*statements, f"ALTER ROLE {role} NOLOGIN PASSWORD NULL"]
     if group == APP_ROLE:
-        # An import can have made the application a member of this role, and memberships can't form a cycle.
-        statements += (f"REVOKE {role} FROM {APP_ROLE}", f"ALTER ROLE {role} SET role = {APP_ROLE}")
+        statements.append(f"ALTER ROLE {role} SET role = {APP_ROLE}")
     return [*statements, f"GRANT {LOGIN_GROUP}, {group} TO {role}", f"ALTER ROLE {role} LOGIN"]
 
 

@@ -1,0 +1,98 @@
+"""Applies a database's roles, passwords, and settings to its running servers.
+
+Invariant: a change is stored only after the running servers have accepted it, and a task that lacks it is replaced.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.client.client import Client
+from swarmbus.features.databases.core.definitions import read_database
+from swarmbus.features.databases.core.specs import build_configuration
+from swarmbus.features.databases.records import Configuration, Database
+from swarmbus.features.databases.task_contract import PROGRAM, UNRECOVERABLE_EXIT_CODE, ConfigurationChange, Program
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.operations.context import Context
+
+
+def prepare_configuration(database: Database, current: Database | None) -> Database:
+    """Return a definition whose server reads its configuration, and whose new roles have new passwords."""
+    stored = {} if current is None else current.roles
+    roles = {
+        name: replace(role, salt=role.salt or stored.get(name, role).salt or secrets.token_hex(8))
+        for name, role in database.roles.items()
+    }
+    is_needed = replace(build_configuration(database), locale="") != Configuration()
+    return replace(database, roles=roles, is_reloadable=database.is_reloadable or is_needed)
+
+
+async def send_configuration(
+    context: Context, database: Database, next_password: str = "", adopted_hash: str = ""
+) -> set[str]:
+    """Apply a definition in the running servers, and return their tasks' IDs. Raises FailedPrecondition."""
+    configuration, reached = build_configuration(database), set[str]()
+    change = ConfigurationChange(configuration=configuration, next_password=next_password, adopted_hash=adopted_hash)
+    up = {each.id for each in await context.list_nodes() if each.status.state is not NodeState.DOWN}
+    for task in await _list_active_tasks(context.client, database.name):
+        if task.status.state is not TaskState.RUNNING or task.node_id not in up:
+            continue
+        argv = (*PROGRAM, Program.CONFIGURE.value)
+        code, _, errors = await context.client.exec.run(task.id, argv, msgspec.json.encode(change))
+        if code == 0:
+            reached.add(task.id)
+        # A task that lacks the new password gets it from the secret when it is replaced.
+        elif not (adopted_hash and code == UNRECOVERABLE_EXIT_CODE):
+            reason = errors.decode(errors="replace").strip().rpartition("\n")[2].removeprefix("error: ")
+            raise FailedPrecondition(f"cannot configure database {database.name}: {reason or f'exit code {code}'}")
+    return reached
+
+
+@asynccontextmanager
+async def reconfigure(
+    context: Context, old: Database | None, new: Database, next_password: str = "", adopted_hash: str = ""
+) -> AsyncIterator[None]:
+    """Apply a changed configuration, which the block stores."""
+    if old is None or not old.is_reloadable or build_configuration(old) == build_configuration(new):
+        yield
+        return
+    client = context.client
+    before = await client.services.get(new.name)
+    try:
+        reached = await send_configuration(context, new, next_password, adopted_hash)
+        yield
+    except SwarmError:
+        with suppress(SwarmError):
+            if stored := read_database(await client.services.get(new.name)):
+                await send_configuration(context, stored)
+        raise
+    after, tasks = await client.services.get(new.name), await _list_active_tasks(client, new.name)
+    is_missed = any(each.id not in reached and each.spec_version <= before.spec_version for each in tasks)
+    if is_missed and is_same_work(before.spec, after.spec):
+        context.output.print_to_stderr(f"warning: restarting {new.name}, because one of its servers missed the change")
+        await client.services.update(new.name, _with_restart)
+
+
+async def check_configuration(context: Context, name: str) -> None:
+    """Raise FailedPrecondition if a server that has started can't apply its roles or its settings."""
+    database = read_database(await context.client.services.get(name))
+    if database is not None and database.is_reloadable and build_configuration(database) != Configuration():
+        await send_configuration(context, database)
+
+
+def _with_restart(spec: ServiceSpec) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
+
+
+async def _list_active_tasks(client: Client, name: str) -> list[Task]:
+    tasks = await client.services.tasks(name)
+    return [each for each in tasks if max(each.desired_state, each.status.state) <= TaskState.RUNNING]

@@ -1,0 +1,123 @@
+"""Tests rotations and reloads against an in-memory cluster, whose server only records its passwords."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.services import create_service
+from swarmbus.features.databases.core import attaching, definitions
+from swarmbus.features.databases.core.rotation import get_password_id
+from swarmbus.features.databases.programs.server.configuration import TaskConfiguration
+from swarmbus.features.databases.records import Configuration
+from swarmbus.features.databases.task_contract import ConfigurationChange
+from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.control import CreateServiceRequest
+from swarmbus.kit.model.attachments import Attachment
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.states import TaskState
+from swarmbus.operations.context import Context
+from tests.shell.databases import test_database_conversions as conversions
+from tests.support.components.stored_operations import run_with_crash
+
+DATABASE = replace(conversions.SINGLE, is_reloadable=True)
+
+
+class Cluster(conversions.Cluster):
+    def __init__(self, **templates: str) -> None:
+        super().__init__(1)
+        self.store(DATABASE)
+        self.applied = TaskConfiguration(Configuration(), "x", "")
+        task = TaskSpec(driver="process", container=ContainerSpec(command=("web",)))
+        link = Attachment(noun="database", name="prod", prefix="DATABASE", templates=templates)
+        web = ServiceSpec(annotations=Annotations(name="web"), task=task)
+        web = attaching.set_attachments(web, [link], attaching.Catalog({"prod": DATABASE}, {}, {}), None)
+        self.write(*create_service(self.state, CreateServiceRequest(spec=web), ServiceId("web"), self.now).ops)
+        self.settle()
+
+    def list_client_passwords(self) -> set[str]:
+        tasks = (x for x in self.state.tasks_of_service("web").values() if x.status.state is TaskState.RUNNING)
+        ids = (get_password_id(self.state.spec("web", each.spec_version), "prod") for each in tasks)
+        return {self.state.secrets[each].spec.data.decode() for each in ids}
+
+    async def _run_program(self, _task: str, argv: tuple[str, ...], data: bytes = b"") -> tuple[int, bytes, bytes]:
+        if b"Mars" in data:
+            return 78, b"", b"error: unknown time zone"
+        if argv[-1] == "configure":
+            self.applied = self.applied.with_change(msgspec.json.decode(data, type=ConfigurationChange))
+        return 0, self.applied.password.encode(), b""
+
+    def operate(self, workflow):
+        async def run(context: Context):
+            context.client.exec.run = self._run_program
+            work = asyncio.ensure_future(workflow(context))
+            while not (await asyncio.wait((work,), timeout=0.5))[0]:
+                self.settle()
+                self.advance_time(10)
+                assert self.list_client_passwords() <= {self.applied.password, self.applied.next_password}
+            self.settle()
+            self.advance_time(30)
+            return work.result()
+
+        return self.run(run)
+
+    def rotate(self, at_write: int = 0, *, cancels: bool = False):
+        arguments = RotationArguments(name="prod")
+        return self.operate(
+            lambda context: run_with_crash(context, ROTATION, arguments, at_write=at_write, cancels=cancels)
+        )
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+def test_rotation_leaves_one_password_and_same_server_after_crash_at_any_write(cancels: bool) -> None:
+    for at_write in count(1):
+        cluster = Cluster()
+        server = cluster.list_running()[1].id
+        outcome = cluster.rotate(at_write, cancels=cancels)
+        assert cluster.list_client_passwords() == {cluster.applied.password}
+        assert (cluster.applied.next_password, definitions.read_database(cluster.server).next_password_hash) == ("", "")
+        assert cluster.list_running()[1].id == server
+        assert (cancels and outcome.has_crashed) or (outcome.error is None and cluster.applied.password != "x")
+        if not outcome.has_crashed:
+            break
+    assert at_write > 5
+
+
+def test_secret_rotation_still_restarts_server_after_password_rotation() -> None:
+    cluster = Cluster()
+    cluster.rotate()
+    server = cluster.list_running()[1].id
+    cluster.operate(lambda context: context.client.secrets.rotate("prod-password", b"chosen"))
+    assert cluster.list_running()[1].id != server
+
+
+def test_rotation_is_rejected_when_service_has_fixed_user_name() -> None:
+    cluster = Cluster(DB_PASSWORD="{password}")
+    assert "changing user name" in str(cluster.rotate().error)
+    assert cluster.list_client_passwords() == {"x"}
+
+
+def test_setting_is_stored_only_when_server_accepts_it() -> None:
+    def apply(zone: str) -> None:
+        cluster.operate(
+            lambda context: lifecycle.apply_database(context, replace(DATABASE, settings={"timezone": zone}))
+        )
+
+    cluster = Cluster()
+    server = cluster.list_running()[1].id
+    apply("CET")
+    with pytest.raises(FailedPrecondition, match="unknown time zone"):
+        apply("Mars")
+    assert (
+        definitions.read_database(cluster.server).settings
+        == cluster.applied.configuration.settings
+        == {"timezone": "CET"}
+    )
+    assert cluster.list_running()[1].id == server
