@@ -106,6 +106,7 @@ LONG_TESTS = {
     "process/databases/test_recipes.py": "process/volumes/test_foreign_writers.py",
     "process/databases/test_recovery.py": "process/databases/test_archive.py",
     "process/databases/test_remote_copies.py": "process/upgrades/test_released_databases.py",
+    "process/databases/test_restore_history.py": "sim/test_database_history.py",
     "process/databases/test_runtimes.py": "shell/images/test_runtime_cache.py",
     "process/databases/test_stack_databases.py": "process/databases/test_stack_database_changes.py",
     "process/permissions/test_shared_cluster_guide.py": "process/permissions/test_stack_scoped_permissions.py",

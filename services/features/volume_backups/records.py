@@ -60,6 +60,8 @@ Earlier releases restore the whole snapshot.
 JOB_TAG_PREFIX: Final = "swarmbus-job-"
 SERIES_TAG_PREFIX: Final = "swarmbus-database-volume="
 """Tag prefix that names a snapshot's volume in a repository that several volumes share, as those of a database do."""
+DATABASE_REPOSITORY_SUFFIX: Final = ".database"
+"""Follows the name of a managed database in the name of its repository."""
 CONSISTENT: Final = "swarmbus-consistent"
 """Tag of a snapshot in which every database was at rest or has a consistent copy."""
 INCONSISTENT: Final = "swarmbus-inconsistent"
@@ -91,12 +93,16 @@ def format_consistency_remedy(volume: str) -> Remedy:
     )
 
 
-def format_branch_remedy(volume: str, snapshot_id: str) -> Remedy:
+def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "") -> Remedy:
     """Return the remedy for another open branch, whose head is ``snapshot_id``."""
+    name, database = volume.rpartition("/")[2], repository.removesuffix(DATABASE_REPOSITORY_SUFFIX)
+    restore = swarmctl("volume restore", volume, "--at", snapshot_id, "--as", f"{name}-{snapshot_id}")
+    if repository not in {name, database}:
+        restore = swarmctl("db restore", database, "--instance", f"{name}@{snapshot_id}", "--as", f"{database}-new")
     return suggest(
         "the volume was rolled back, emptied, or replaced, or a copy of it also runs this job: stop any such copy. "
         "To get the other data, run ",
-        swarmctl("volume restore", volume, "--at", snapshot_id, "--as", f"{volume.rpartition('/')[2]}-{snapshot_id}"),
+        restore,
         ". To continue with the current data, run ",
         swarmctl("volume backup", volume, "--keep-current"),
         ", which deletes nothing",

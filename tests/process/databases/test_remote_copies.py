@@ -198,7 +198,7 @@ def test_database_is_restored_from_s3_after_loss_of_archive_and_of_cluster(tmp_p
         create_secrets(node, tmp_path, CREDENTIALS)
         assert "swarmctl volume key" in db.run(*restore, "shop", fails=True)
         create_secrets(node, tmp_path, {"backup-key": key})
-        assert "the last copy before then" in db.run(*restore, "none", "--at", "a moment ago", fails=True)
+        assert "its history covers only" in db.run(*restore, "none", "--at", "a moment ago", fails=True)
         db.run(*restore, "shop")
         db.run(*restore, "earlier", "--at", before_mistake)
         assert [db.query(each, ORDERS) for each in ("shop", "earlier")] == ["2,3", "1"]

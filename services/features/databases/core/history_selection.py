@@ -17,7 +17,10 @@ from collections.abc import Iterator, Sequence
 from math import floor, inf
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from swarmbus.features.databases.core import history
+from swarmbus.features.databases.core.archive_manifest import Manifest
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
 from swarmbus.features.databases.records import Engine, Term
 from swarmbus.features.databases.task_contract import Period
@@ -75,6 +78,8 @@ class _Record(NamedTuple):
     at: float
     terms: tuple[Term, ...]
     history: str = ""
+    branched_at: float = 0.0
+    """An earlier time at which the same disk wrote a snapshot, which retention may have deleted."""
 
     def continues(self, earlier: _Record) -> bool:
         # A job can copy a replaced instance once more before the next job replaces it.
@@ -90,6 +95,21 @@ def describe_copy(copy: RemoteCopy, *, is_inherited: bool = False) -> Backup:
     return Backup(volume=copy.tags.volume, periods=periods, copy=copy, is_inherited=is_inherited)
 
 
+def limit_to_manifest(backup: Backup, copy: RemoteCopy, manifest: Manifest) -> Backup:
+    """Return a backup without the times that the manifest of ``copy`` rules out.
+
+    An archive never regains a base backup, so the start also applies to the later snapshots of the branch.
+    """
+    is_later = (
+        backup.copy and (backup.volume, backup.branch) == (copy.tags.volume, copy.branch) and backup.copy.at > copy.at
+    )
+    if backup.copy != copy and not (is_later and manifest.backups):
+        return backup
+    start = min((each.finished_at for each in manifest.backups), default=inf)
+    periods = (Period(start=max(start, each.start), end=each.end) for each in backup.periods if start <= each.end)
+    return replace(backup, periods=tuple(periods))
+
+
 def select_backup(
     name: str, terms: Sequence[Term], backups: Sequence[Backup], at: float | None, chosen: str = ""
 ) -> Backup:
@@ -101,6 +121,10 @@ def select_backup(
     backups = [each for each in backups if each.periods]
     volume, has_branch, branch = chosen.partition("@")
     if chosen:
+        # The issue about a branch names one of its snapshots.
+        branch = next(
+            (x.branch for x in backups if x.copy and branch and x.copy.snapshot_id.startswith(branch)), branch
+        )
         own = [x for x in backups if x.volume == volume and (not has_branch or x.branch == branch)]
         if not own:
             raise Unrestorable(f"it has no backup of {chosen}")
@@ -113,6 +137,8 @@ def select_backup(
         # The archives of one instance overlap, because a moved archiver continues from the remote copy.
         own = [each for each in backups if history.is_same_instance(each.volume, volume)]
         known = records[-1].terms
+    if at is None:
+        own = [each for each in own if not (each.copy and each.copy.is_superseded)] or own
     covering = [each for each in own if each.covers(at)]
     if not covering:
         raise Unrestorable(_explain_gap(known, own if chosen else backups, volume, has_backups=bool(own)))
@@ -155,10 +181,14 @@ def _format_range(start: float, end: float) -> str:
 
 def _list_records(name: str, terms: Sequence[Term], backups: Sequence[Backup]) -> list[_Record]:
     """Return the records of the snapshots, oldest first, and then that of the cluster."""
-    copies = [(each.last_at, each.copy.tags) for each in backups if each.copy is not None and not each.is_inherited]
-    jobs = sorted({(tags.since, tags.volume, tags.history) for _, tags in copies})
+    copies = [
+        (each.last_at, each.copy.tags, each.copy.branched_at)
+        for each in backups
+        if each.copy is not None and not each.is_inherited
+    ]
+    jobs = sorted({(tags.since, tags.volume, tags.history) for _, tags, _ in copies})
     records = []
-    for at, tags in copies:
+    for at, tags, branched_at in copies:
         # Version 0.4.0 tags only the start of each job. The first job of a history can be later than its instance.
         own = tags.list_terms() or tuple(
             Term(
@@ -167,7 +197,7 @@ def _list_records(name: str, terms: Sequence[Term], backups: Sequence[Backup]) -
             )
             for index, (since, volume, _) in enumerate(x for x in jobs if x[2] == tags.history and x[0] <= tags.since)
         )
-        records.append(_Record(max(at, own[-1].since), own, tags.history))
+        records.append(_Record(max(at, own[-1].since), own, tags.history, branched_at))
     return [*sorted(records, key=lambda each: each.at), *([_Record(inf, tuple(terms))] if terms else [])]
 
 
@@ -195,7 +225,8 @@ def _find_volume(records: Sequence[_Record], backups: Sequence[Backup], at: floa
     if earlier and not (later and later[0].continues(earlier[-1])):
         last = earlier[-1]
         is_related = not later or later[0].terms[0].volume in {each.volume for each in last.terms}
-        if is_related or not claims:
+        has_ended = bool(later) and last.at < later[0].branched_at <= at
+        if (is_related and not has_ended) or not claims:
             claims.add(last.terms[-1].volume)
     if len(claims) > 1:
         raise Unrestorable("several databases may have had that name then, as after a cluster restore or a rollback")
@@ -227,7 +258,7 @@ def _find_fork(backups: Sequence[Backup], volume: str, at: float | None) -> str:
             until = head.branched_at
         # A period that starts with a later base backup, as in an archive that replaces a lost one, has missed nothing.
         newer = (each for each in backups if each.volume != volume or each.branch not in older)
-        periods = (x for each in newer for x in each.periods if x.start <= rival_end)
+        periods = (x for each in newer for x in each.periods if x.start <= rival_end <= x.end)
         is_doubtful = is_concurrent or any(at is None or each.start <= at <= each.end for each in periods)
         if is_doubtful and (at is None or head.forked_at < at < until):
             after = f" after {format_timestamp(head.forked_at)}" if head.forked_at else ""

@@ -70,7 +70,9 @@ class RemoteCopy(Value, frozen=True, kw_only=True):
     forked_at: float = 0.0
     """The time of the last snapshot that the branch shares with an earlier one, or 0."""
     branched_at: float = 0.0
-    """The time of the branch's first snapshot, which may have been deleted, or 0 for the first branch."""
+    """The time of the branch's first snapshot, which may have been deleted."""
+    is_superseded: bool = False
+    """Whether a user has chosen another branch over this one."""
 
 
 def format_terms(terms: Iterable[Term]) -> str:

@@ -21,6 +21,7 @@ from swarmbus.features.databases.workflows.changes import Change, store_change, 
 from swarmbus.features.databases.workflows.configuration import check_configuration
 from swarmbus.features.databases.workflows.remote_backup import (
     check_remote_backup,
+    probe_destination,
     start_first_backup,
 )
 from swarmbus.features.databases.workflows.runtimes import fetch_architectures, fetch_stored_locks, find_update
@@ -303,12 +304,17 @@ async def choose_stack(context: Context, name: str) -> str:
     return stack
 
 
-async def check_settings(context: Context, database: Database, existing: Database | None) -> None:
+async def check_settings(
+    context: Context, database: Database, existing: Database | None, *, is_plan: bool = False
+) -> None:
+    """Raise a SwarmError for settings that can't work. Except for a plan, this writes to a new backup destination."""
     reject(specs.find_database_problems(database, existing))
     if database.remote_backup is not None and database.remote_backup != (existing and existing.remote_backup):
         if database.expires_at is not None:
             raise InvalidArgument.at("--backup-to", "does not apply to a fork that expires")
         await check_remote_backup(context, database.remote_backup)
+        if not is_plan:
+            await probe_destination(context, database, existing)
     has_same_constraints = existing is not None and existing.constraints == database.constraints
     if existing is not None and existing.is_highly_available != database.is_highly_available:
         if definitions.is_converting(database):

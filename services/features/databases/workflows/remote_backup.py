@@ -1,10 +1,10 @@
 """Copies a database's archive to S3 or SFTP, backs up Valkey's volume, and downloads both again.
 
-These are ordinary volume backups. This is the only module that uses that feature.
+These are ordinary volume backups. Only this module and ``uploads.py`` use that feature.
 
 A database's name has one restic repository. Each instance that serves the name gets a job of its own, whose retention
-policy deletes only its own snapshots. The snapshots of earlier instances therefore remain, and their tags record since
-when the instance has served the name.
+policy deletes only its own snapshots. The snapshots of earlier instances therefore remain, and their tags record the
+name's terms (``core/history.py``).
 
 Invariants:
 
@@ -17,14 +17,15 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
+from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
 from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
 from swarmbus.features.databases.core.placement import select_download_nodes
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_terms, parse_copy_tags
@@ -36,10 +37,14 @@ from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
-from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
+from swarmbus.features.databases.workflows.temporary_tasks import (
+    UnknownCommand,
+    open_temporary_task,
+    run_temporary_task,
+)
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import snapshot_selection
-from swarmbus.features.volume_backups.core.branches import Snapshot
+from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore
@@ -53,6 +58,7 @@ from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
@@ -71,7 +77,8 @@ RETENTION: Final = "7d"
 BACKUP_WAIT_S: Final = 60.0
 """The longest that a command waits for a backup of Valkey that is in progress."""
 _MISSING_REPOSITORY: Final = "repository does not exist"
-_DESTINATION_HINT: Final = "use s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY"
+_MISSING_FILE: Final = "not found in snapshot"
+_DESTINATION_HINT: Final = "use s3://BUCKET/PATH, s3://HOST/BUCKET, or sftp://USER@HOST/DIRECTORY"
 _VALKEY_HOOKS: Final = BackupOptions(
     before=" ".join((*PROGRAM, Program.WRITE_COPY)), after=" ".join((*PROGRAM, Program.REMOVE_COPY))
 )
@@ -123,6 +130,34 @@ async def check_remote_backup(context: Context, remote: RemoteBackup, path: str 
             raise InvalidArgument.at(
                 "--backup-secret", "refers to a secret that does not exist", secret, hint
             ) from None
+
+
+async def probe_destination(context: Context, database: Database, existing: Database | None) -> None:
+    """Write to a database's destination if it is new. Raises a SwarmError if the job couldn't."""
+    if (remote := database.remote_backup) is None or remote == (existing and existing.remote_backup):
+        return
+    if outage := _describe_destination_outage(remote.to, await context.list_nodes()):
+        raise FailedPrecondition(f"cannot back up to {remote.to}: {outage}")
+    destination = destinations.parse_destination(remote.to, "--backup-to")
+    image = await _ensure_restic(context, database.engine, database.instance.major_version)
+    had_key = bool(await context.client.secrets.list(Filters(names=(records.KEY,))))
+    given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=True)
+    where = await jobs.prepare_destination_args(context, remote.to, destination, given)
+    source = jobs.BackupRepository(_name_repository(database.name), where, tuple(given))
+    spec = _build_reader(Repository(remote.to, source, image), database.name)
+    try:
+        await run_temporary_task(context, spec, (*records.PROBE, source.repository, *where), f"back up to {remote.to}")
+    except UnknownCommand:
+        _warn(context, f"a node is too old to test {remote.to}: run `swarmctl db backup {database.name}` afterward")
+    except FailedPrecondition as error:
+        if not had_key:  # The new key would keep the user from storing that of an existing repository.
+            with suppress(SwarmError):
+                await context.client.secrets.remove(records.KEY)
+            error.add_note(
+                f"if it has another cluster's backups, first run `swarmctl secret create {records.KEY} FILE`"
+            )
+        error.add_note("the database was not changed: check the destination and its --backup-secret values")
+        raise
 
 
 async def apply_backups(context: Context, database: Database) -> None:
@@ -216,7 +251,11 @@ async def back_up_now(context: Context, database: Database) -> bool:
             if slot.reason and slot.state in {TaskState.FAILED, TaskState.REJECTED}:
                 raise FailedPrecondition(f"{name} failed: {slot.reason}")
 
-    await wait_for_run(context, job, fail_at_first_attempt)
+    status = (await wait_for_run(context, job, fail_at_first_attempt)).status
+    if not status.saved:
+        raise FailedPrecondition(f"cannot copy the archive of {database.name}: it has no complete base backup yet")
+    if status.error:
+        _warn(context, f"{status.error}: see `swarmctl why`")
     return True
 
 
@@ -306,17 +345,61 @@ async def open_repository(
 
 async def list_remote_copies(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
     """Return the snapshots in a repository, oldest first. ``name`` is that of the database that they are read for."""
-    source, task_name = repository.source, system_services.build_service_name("list-backups", name)
-    spec = system_services.with_secrets(service_spec(task_name, command=("true",)), source.given)
+    spec, source = _build_reader(repository, name), repository.source
     command = (*records.LIST_SNAPSHOTS, source.repository, *source.where)
-    output = await run_temporary_task(
-        context, jobs.with_image(spec, repository.image), command, f"read {repository.to}"
-    )
-    return [
-        RemoteCopy(snapshot_id=each.id, at=each.created_at, tags=tags)
-        for each in decode_output(output, list[Snapshot], task_name)
+    output = await run_temporary_task(context, spec, command, f"read {repository.to}")
+    return parse_snapshots(decode_output(output, list[Snapshot], spec.annotations.name))
+
+
+def parse_snapshots(snapshots: Sequence[Snapshot]) -> list[RemoteCopy]:
+    """Return those of a repository's snapshots that a database's job has written, oldest first."""
+    copies = (
+        RemoteCopy(
+            snapshot_id=each.id,
+            at=each.created_at,
+            tags=tags,
+            branch=branch.id,
+            forked_at=branch.forked_at,
+            branched_at=branch.started_at,
+            is_superseded=not branch.is_open,
+        )
+        for series in {each.series for each in snapshots}
+        for branch in group_branches(each for each in snapshots if each.series == series)
+        for each in branch.snapshots
         if (tags := parse_copy_tags(each.tags or ())) is not None
-    ]
+    )
+    return sorted(copies, key=lambda each: each.at)
+
+
+@asynccontextmanager
+async def open_manifests(
+    context: Context, repository: Repository, name: str
+) -> AsyncIterator[Callable[[RemoteCopy], Awaitable[bytes]]]:
+    """Yield a function that returns a snapshot's manifest, or no bytes if it has none. It raises FailedPrecondition."""
+    location = (MANIFEST_FILE, repository.source.repository, *repository.source.where)
+    async with open_temporary_task(context, _build_reader(repository, name), f"read {repository.to}") as run:
+
+        async def read(copy: RemoteCopy) -> bytes:
+            try:
+                return await run((*records.READ_SNAPSHOT_FILE, copy.snapshot_id, *location))
+            except FailedPrecondition as error:
+                if _MISSING_FILE not in str(error):
+                    raise
+                return b""
+
+        yield read
+
+
+def _build_reader(repository: Repository, name: str) -> ServiceSpec:
+    spec = service_spec(system_services.build_service_name("list-backups", name), command=("true",))
+    return jobs.with_image(system_services.with_secrets(spec, repository.source.given), repository.image)
+
+
+async def has_other_branch(context: Context, volume: str) -> bool:
+    """Return whether a volume's job reports another branch. Unlike the repository, an operator can read that."""
+    return any(
+        x.volume == volume and parse_conflicting_snapshot(x.what) for x in await context.client.volumes.problems()
+    )
 
 
 async def download_copy(context: Context, download: Download, volume: str, constraints: Sequence[str]) -> None:
@@ -325,7 +408,8 @@ async def download_copy(context: Context, download: Download, volume: str, const
     request = restore.BackupSelection(
         repository.source, snapshot_selection.SnapshotSelector(id=download.snapshot_id, until=0.0)
     )
-    job = await restore.start_restore(context, key, request, (), constraints, {REPLACED_NODE: ""}, repository.image)
+    env = {REPLACED_NODE: "", records.RESTORED_PATHS: "\n".join(download.patterns)}
+    job = await restore.start_restore(context, key, request, (), constraints, env, repository.image)
     try:
         restored = await restore.watch_restore(context, key, request, job, "")
     except FailedPrecondition as error:
@@ -546,7 +630,7 @@ async def _ensure_restic(context: Context, engine: Engine, major_version: int) -
 
 
 def _name_repository(database: str) -> str:
-    return f"{database}.database"
+    return database + records.DATABASE_REPOSITORY_SUFFIX
 
 
 def _list_jobs(services: Iterable[Service], database: str) -> list[Service]:

@@ -22,6 +22,8 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, history, task_output
 from swarmbus.features.databases.core import history_selection as selection
+from swarmbus.features.databases.core.archive_manifest import FORMAT, Manifest, decode_manifest
+from swarmbus.features.databases.core.archive_paths import list_restore_patterns
 from swarmbus.features.databases.core.history_selection import Backup, Choice, Unrestorable
 from swarmbus.features.databases.core.placement import can_run_database
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
@@ -32,8 +34,8 @@ from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
-from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
-from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted
+from swarmbus.features.databases.workflows.temporary_tasks import UnknownCommand, run_temporary_task
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -166,6 +168,8 @@ async def fetch_source(
         f"downloading the copy of {format_timestamp(download.at)} from {download.repository.to}"
     )
     volume = new.instance.data_volume if source.origin is None else download_volume
+    if source.origin is None and await lifecycle.find_volume_node(context, volume):
+        return None  # A volume is pinned only once its download is complete.
     await remote_backup.remove_download(context, volume)
     await remote_backup.download_copy(context, download, volume, constraints)
     return source.origin and replace(source.origin, archive_volume=volume)
@@ -210,15 +214,21 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
     context, request, current = search.context, search.request, history.get_backed_up_volume(source)
     if has_archive and request.instance.endswith(f"@{selection.LOCAL}"):
         return
+    is_unchecked = has_archive and request.at is not None and source.remote_backup and await context.is_operator()
+    if is_unchecked and await remote_backup.has_other_branch(context, current):
+        error = FailedPrecondition(f"cannot restore {source.name}: its remote copy has data that its archive lacks")
+        command = _format_command(request, Choice(f"{current}@{selection.LOCAL}", request.at, ""))
+        error.add_note(f"ask an admin, who can read the remote copy, or use the archive anyway with `{command}`")
+        raise error
     try:
         if has_archive and current in search.owners:
             await remote_backup.reveal_branch(context, source)
         only_latest = request.at is None and not request.instance
         search.repositories = await remote_backup.find_copies(context, source, request.name, only_latest=only_latest)
-    except FailedPrecondition as error:
+    except FailedPrecondition as failure:
         if not has_archive:
             raise
-        search.warn(f"cannot compare the archive with its remote copy, which would show a disk rollback: {error}")
+        search.warn(f"cannot compare the archive with its remote copy, which would show a disk rollback: {failure}")
     trusted = {current, *(() if source.is_confined else (each.volume for each in search.terms))}
     histories = {
         x.tags.history for x in search.repositories if any(history.is_same_instance(x.tags.volume, v) for v in trusted)
@@ -284,10 +294,33 @@ async def _fetch_periods(search: _Search, owner: Database, volume: str) -> tuple
 
 async def _select_source(search: _Search) -> RestoreSource:
     at = search.request.at
-    backup = search.select()
-    if backup.copy is None:
-        return _describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
-    return _describe_remote(backup.copy, search.repositories[backup.copy], at, ())
+    manifests: dict[RemoteCopy, Manifest | None] = {}
+    while (copy := (backup := search.select()).copy) is not None:
+        if backup.is_dump or copy in manifests:
+            patterns = () if (manifest := manifests.get(copy)) is None else list_restore_patterns(manifest, at)
+            return _describe_remote(copy, search.repositories[copy], at, patterns)
+        await _read_manifests(search, search.repositories[copy], manifests)
+    return _describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
+
+
+async def _read_manifests(
+    search: _Search, repository: Repository, manifests: dict[RemoteCopy, Manifest | None]
+) -> None:
+    """Read manifests until one confirms the selection. Version 0.4.0 also uploaded archives without a base backup."""
+    at = search.request.at
+    async with remote_backup.open_manifests(search.context, repository, search.request.name) as read:
+        while (copy := search.select().copy) and copy not in manifests and search.repositories[copy] == repository:
+            try:
+                manifests[copy] = manifest = decode_manifest(await read(copy))
+            except UnknownCommand:
+                manifests[copy] = None  # The whole snapshot is downloaded, and the new server checks the time.
+                return
+            except DataLoss:
+                manifest = Manifest(format=FORMAT, major_version=copy.tags.major_version)
+            if at is None and not manifest.backups:
+                search.warn(f"skipping the copy of {format_timestamp(copy.at)}, which has no usable base backup")
+            for backups in (search.backups, search.unrelated):
+                backups[:] = [selection.limit_to_manifest(each, copy, manifest) for each in backups]
 
 
 def _describe_local(owner: Database, origin: ArchiveOrigin) -> RestoreSource:

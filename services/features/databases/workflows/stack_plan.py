@@ -233,7 +233,7 @@ class _DeploymentPlanner:
         new = apply_declaration(base, declared, entry)
         reject(replace(x, path=f"services.{entry}: {x.path}") for x in specs.find_database_problems(new, old))
         if new != old and await self._context.get_role() is not UserRole.VIEWER:
-            await management.check_settings(self._context, new, old)
+            await management.check_settings(self._context, new, old, is_plan=True)
         if old is not None and new.history_days < old.history_days:
             self._notices.append(f"the backups of {name} that are older than {new.history_days} days will be deleted")
         if old is None and new.is_highly_available:
@@ -489,6 +489,8 @@ async def _apply_steps(
     note = context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: the application was not changed; deploy again to continue"
     stored: dict[str, Database] = {}
+    for step in steps:
+        await remote_backup.probe_destination(context, step.new, step.old)
     for step in steps:
         name = step.new.name
         # With a stale definition, a write would undo a promotion or an upgrade, and so lose the newer data.

@@ -9,13 +9,13 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core import definitions, history
 from swarmbus.features.databases.core.replication import Observation, Replication, Writes, assess_replication
 from swarmbus.features.databases.core.runtime_versions import parse_version
 from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.core.task_output import TIME_MAX, parse_connections, parse_summary
 from swarmbus.features.databases.core.unfinished import describe_unfinished
-from swarmbus.features.databases.records import Database, Engine
+from swarmbus.features.databases.records import Database, Engine, Term
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, StoredLocks
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
@@ -36,7 +36,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.volume_availability import get_node_display_name
+from swarmbus.kit.model.status.volume_availability import describe_unavailability, get_node_display_name
 from swarmbus.kit.model.stored_operations import StoredOperation
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -80,7 +80,7 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
     """The services that have its password."""
     archive_node: str = ""
     restorable: tuple[Period, ...] = ()
-    """The periods that the archive can restore, oldest first. Empty if the archiver hasn't reported any."""
+    """The periods of the name that its archives can restore, oldest first. Empty if its archiver reports none."""
     archive_size_bytes: int = 0
     tested_at: float = 0.0
     """The time of the last test restore that succeeded, or 0."""
@@ -174,7 +174,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         else (data.volume.held.size_bytes if data else 0),
         attached=list_attached(database, cluster.services, cluster.requests),
         archive_node="" if archive is None else get_node_display_name(archive.volume.node_id, cluster.nodes),
-        restorable=summary.periods,
+        restorable=_list_periods(cluster, database, summary.periods),
         archive_size_bytes=summary.size_bytes,
         tested_at=summary.tested_at or 0.0,
         copied_at=0.0 if copied is None else copied.saved_at,
@@ -202,6 +202,29 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
     is_started = any(x.force_update and x.copies and x.copies.name == instance.data_volume for x in templates)
     risks = _describe_risks(status, issues, may_have_copy=bool(status.copied_at) or is_unreachable or is_started)
     return msgspec.structs.replace(status, warnings=(*warnings, *risks))
+
+
+def _list_periods(cluster: _Cluster, database: Database, reported: tuple[Period, ...]) -> tuple[Period, ...]:
+    """Return the periods of the current archive within its terms, and those of the archives that it replaced."""
+    databases = list(filter(None, map(definitions.read_database, cluster.services)))
+
+    def get_periods(term: Term) -> Iterator[Period]:
+        if history.is_same_instance(term.volume, database.instance.archive_volume):
+            yield from reported
+        owner, entry = history.find_archive_owner(database, term.volume, databases), cluster.volumes.get(term.volume)
+        if owner is None or entry is None or describe_unavailability(entry.volume, cluster.nodes):
+            return
+        if owner.is_stopped or owner.instance.archive_volume != term.volume:
+            terms = (term, *history.read_terms(owner, cluster.services))
+            stored = next((x.periods for x in reversed(terms) if x.volume == term.volume and x.periods), ())
+            yield from (Period(start=start, end=end) for start, end in stored)
+        else:
+            ids = {each.id for each in cluster.services if each.name == definitions.get_archiver_name(owner.name)}
+            for each in cluster.reports:
+                if each.service_id in ids and not each.is_stale:
+                    yield from _read_summary(each.report.facts).periods
+
+    return history.limit_to_terms(history.read_terms(database, cluster.services), get_periods) if reported else ()
 
 
 def _assess_members(cluster: _Cluster, server: Service, database: Database) -> Replication | None:

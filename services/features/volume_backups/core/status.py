@@ -167,7 +167,9 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     if uploaded is not None and (other := parse_conflicting_snapshot(uploaded.error)):
         description = f"the last backup of {name} succeeded, but {uploaded.error}"
         state = BACKUP_INCONSISTENT if reports_inconsistency(uploaded.error) else BACKUP_WARNING
-        return build_problem(state, description, format_branch_remedy(ref, other), uploaded.applied_at)
+        return build_problem(
+            state, description, format_branch_remedy(ref, other, backup.repository), uploaded.applied_at
+        )
     if attempts and reports_inconsistency(attempts[0].status.error):
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         since = attempts[0].status.applied_at
