@@ -1,10 +1,12 @@
-"""The archiver and restores, with real PostgreSQL, Barman, and restic, and without a cluster."""
+"""The archiver and restores, with real PostgreSQL, zstd, and restic, and without a cluster."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,6 +14,9 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.taskd.processes import find_descendant_pids
+from swarmbus.features.databases.core.archive_paths import list_restore_patterns
+from swarmbus.features.databases.programs.archive.files import Archive
+from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE
 from tests.support.components.archive_lab import ROWS, Lab
 from tests.support.components.database_archiver import DatabaseArchiver
@@ -32,13 +37,54 @@ def list_files(directory: Path) -> dict[Path, tuple[int, int]]:
 
 
 def find_segments(archive: Path) -> list[Path]:
-    return sorted((path for path in archive.rglob("0*") if len(path.name) == 24), key=lambda path: path.name)
+    return sorted(
+        (path for path in archive.rglob("0*") if len(path.name.removesuffix(".zst")) == 24), key=lambda path: path.name
+    )
 
 
 def overwrite(path: Path, offset: int) -> None:
     with path.open("r+b") as file:
         file.seek(offset)
         file.write(b"damage" * 10)
+
+
+def overwrite_content(lab: Lab, path: Path, marker: bytes = b"", offset: int = 0) -> None:
+    """Damage the content of a compressed file, but give the file a valid checksum and its earlier size."""
+    zstd, size = lab.server.runtime / "bin/zstd", path.stat().st_size
+    content = bytearray(subprocess.check_output((zstd, "-dc", path)))
+    start = content.index(marker) + offset
+    content[start : start + 60] = b"damage" * 10
+    packed = subprocess.check_output((zstd, "-6"), input=content)
+    padding = max(size - len(packed) - 8, 0)
+    path.write_bytes(packed + b"\x50\x2a\x4d\x18" + padding.to_bytes(4, "little") + bytes(padding))  # A skippable frame
+
+
+def stop_after_compression(archiver: DatabaseArchiver) -> None:
+    wait_until(lambda: not find_segments(archiver.volume / "server/streaming"), "compressed segments")
+    archiver.stop()
+
+
+def copy_needed_files(lab: Lab, at: float | None) -> Path:
+    copy = lab.copy(lab.archiver.volume)
+    needed = {path for pattern in list_restore_patterns(lab.archiver.manifest, at) for path in copy.glob(pattern)}
+    for path in list(copy.rglob("*")):
+        if path.is_file() and needed.isdisjoint((path, *path.parents)):
+            path.unlink()
+    return copy
+
+
+def convert_to_format_1(lab: Lab) -> None:
+    script = """
+        cd "$1"; "$0" -qdr --rm server/base server/wals
+        for each in server/base/*; do mkdir $each/data; tar -xf $each/base.tar -C $each/data; rm $each/base.tar; done
+    """
+    assert lab.server.run("sh", "-ec", script, lab.server.runtime / "bin/zstd", lab.archiver.volume).returncode == 0
+    path = lab.archiver.volume / "archive.json"
+    manifest = json.loads(path.read_text()) | {"format": 1}
+    manifest.pop("index", None)
+    for backup in manifest["backups"]:
+        del backup["compressed_bytes"]
+    path.write_text(json.dumps(manifest))
 
 
 def is_running(pid: int) -> bool:
@@ -51,13 +97,26 @@ def is_running(pid: int) -> bool:
 def test_archive_restores_exact_times_in_either_order(lab: Lab) -> None:
     early = lab.insert("a")
     lab.switch_segments(2)
+    lab.archiver.catch_up()
+    lab.archiver.stop()
+    convert_to_format_1(lab)
+    lab.archiver.start()
     middle = lab.insert("b")
     assert lab.archiver.run_program("back-up").startswith(b"took base backup")
     lab.insert("c")
     position = lab.archiver.catch_up()
 
     assert lab.restore_rows(at=middle) == ["a", "b"]
-    assert lab.restore_rows(at=early) == ["a"]
+    assert (lab.archiver.manifest.format, lab.archiver.manifest.backups[0].compressed_bytes) == (3, 0)
+    assert 0 < lab.archiver.manifest.backups[1].compressed_bytes < lab.archiver.manifest.backups[1].size_bytes / 3
+    lab.switch_segments(3)
+    lab.archiver.catch_up()
+    stop_after_compression(lab.archiver)
+    partial = copy_needed_files(lab, early)
+    lab.archiver.start()
+    assert not list(partial.rglob("base.tar.zst"))
+    assert len(find_segments(partial)) < len(find_segments(lab.archiver.volume))
+    assert lab.restore_rows(partial, at=early) == ["a"]
     with lab.restore(reaches_lsn=position) as fork:
         assert fork.query(ROWS) == "a b c"
         # A restored server has a new timeline, and an archive of its own.
@@ -81,11 +140,11 @@ def test_archive_of_idle_database_restores_past_seconds_without_new_segments(maj
     with ExitStack() as stack:
         lab = Lab(stack, major)
         idle_at = lab.insert("a") + 3
-        segments = find_segments(lab.archiver.volume)
+        segments = {each.stem for each in find_segments(lab.archiver.volume)}
         wait_until(lambda: lab.archiver.summary.periods[-1].end > idle_at, "heartbeats")
 
         assert lab.restore_rows(at=idle_at) == ["a"]
-        assert find_segments(lab.archiver.volume) == segments
+        assert {each.stem for each in find_segments(lab.archiver.volume)} == segments
         assert lab.archiver.run_program("test-restore").startswith(b"restored and checked")
         assert lab.archiver.status.warnings == ()
 
@@ -154,7 +213,7 @@ def test_archiver_rejects_other_and_rewound_data(lab: Lab) -> None:
     lab.server.start()
     lab.insert("archived")
     lab.archiver.start().catch_up()
-    lab.archiver.stop()
+    stop_after_compression(lab.archiver)
     lab.server.stop()
     wal = list_files(lab.archiver.volume / "server")
 
@@ -186,12 +245,15 @@ def test_archiver_rejects_other_and_rewound_data(lab: Lab) -> None:
 
 
 def test_restore_test_runs_no_application_code_and_reports_damage(lab: Lab) -> None:
+    lab.server.query_as_superuser("\\connect app\ncreate extension amcheck with schema public")
     lab.server.query("""
         create function fail_as_superuser(text) returns text immutable language plpgsql as $$ begin
             if session_user <> 'app' then raise 'ran as %', session_user; end if; return $1; end $$;
         create index on orders (fail_as_superuser(name));
         create view pg_class as select fail_as_superuser('') as relname;
         create function verify_heapam(oid) returns text language sql as 'select public.fail_as_superuser(null)';
+        create function bt_index_check(index oid, heapallindexed boolean) returns text
+            language sql as 'select public.fail_as_superuser(null)';
         insert into orders values ('a');
         alter database app set search_path = public, pg_catalog;
         alter database app set role = app;
@@ -203,17 +265,19 @@ def test_restore_test_runs_no_application_code_and_reports_damage(lab: Lab) -> N
 
     lab.archiver.run_program("back-up")
     table = lab.server.query("select pg_relation_filepath('orders')")
-    overwrite(lab.archiver.volume / "server/base" / lab.archiver.manifest.backups[-1].id / "data" / table, 8000)
+    damaged = lab.archiver.manifest.backups[-1].id
+    overwrite_content(lab, lab.archiver.volume / "server/base" / damaged / "base.tar.zst", f"{table}\0".encode(), 8000)
     assert "is damaged" in lab.archiver.fail_program("test-restore")[1]
     assert "checksum mismatch" in lab.archiver.find_warning("restore-test-failed").message
+    assert lab.archiver.manifest.damaged_backups == (damaged,)
+    overwrite(lab.archiver.volume / "server/base" / damaged / "base.tar.zst", 100_000)
     assert lab.restore_rows() == ["a"], "a real restore uses the older base backup"
 
     lab.archiver.stop()
     assert lab.archiver.start().wait_for_warning("restore-test-failed")
     assert lab.archiver.summary.tested_at == tested_at
     lab.archiver.run_program("back-up")
-    lab.archiver.run_program("test-restore")
-    assert lab.archiver.status.warnings == ()
+    wait_until(lambda: lab.archiver.status.warnings == (), "a test of the new backup", 90)
     assert not (lab.archiver.work_dir / "restore-test").exists()
 
 
@@ -224,15 +288,17 @@ def test_restore_fails_instead_of_omitting_damaged_or_missing_wal(lab: Lab) -> N
     lab.switch_segments(1)
     late = lab.insert("c")
     lab.archiver.catch_up()
-    lab.archiver.stop()
+    stop_after_compression(lab.archiver)
     segment = find_segments(lab.archiver.volume)[-1]
 
-    overwrite(segment, 50)
+    overwrite_content(lab, segment, offset=50)
     assert "but it must reach" in lab.fail_restore()
     assert "could not replay" in lab.fail_restore(at=late)
+    overwrite(segment, 50)
+    assert "could not replay" in lab.fail_restore()
 
     segment.unlink()
-    for copy in lab.archiver.volume.glob(f"saved/{segment.name}*"):
+    for copy in lab.archiver.volume.glob(f"saved/{segment.stem}*"):
         copy.unlink()
     (period,) = lab.archiver.describe().periods
     assert period.end < late
@@ -278,11 +344,47 @@ def test_archiver_removes_failed_backups_and_expired_history(lab: Lab) -> None:
     (last,) = lab.archiver.manifest.backups
     assert last != first
     assert os.listdir(base) == [last.id]
-    assert find_segments(lab.archiver.volume)[0].name == lab.archiver.manifest.history.format_segment(
+    assert find_segments(lab.archiver.volume)[0].stem == lab.archiver.manifest.history.format_segment(
         last.start_lsn >> 24
     )
     assert not lab.archiver.manifest.backup_job.error
     assert lab.restore_rows() == ["a"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small disk needs root")
+def test_archiver_frees_full_disk_without_server_but_keeps_last_backup() -> None:
+    with ExitStack() as stack:
+        lab = Lab(stack)
+        archiver = lab.archiver
+        for name in "ab":
+            lab.insert(name)
+            archiver.run_program("back-up")
+        stop_after_compression(archiver)
+        lab.server.stop()
+        _, second, last = archiver.manifest.backups
+        disk = make_task_directory(lab.choose_path())
+        subprocess.run(("mount", "-t", "tmpfs", "tmpfs", disk), check=True)
+        stack.callback(subprocess.run, ("umount", "--lazy", disk), check=True)
+        subprocess.run(("cp", "-a", archiver.volume, disk), check=True)
+        archiver.volume, archiver.work_dir = disk / archiver.volume.name, make_task_directory(disk / "work")
+        subprocess.run(("mount", "-o", f"remount,size={shutil.disk_usage(disk).used}", disk), check=True)
+        assert shutil.disk_usage(disk).free == 0
+        archiver.configure()
+
+        with Archive(archiver.volume, Tools(lab.server.runtime)).lock_backup(second):
+            assert "was deleted early" in archiver.start().wait_for_warning("archive-shortened").message
+            assert archiver.manifest.backups == (second, last), "a restore is using the second backup"
+        wait_until(lambda: archiver.summary.periods[0].start == last.finished_at, "the next deletion")
+        lab.server.start()
+        lab.insert("c")
+        assert "the archive's disk has less than" in archiver.log
+        assert lab.server.query_as_superuser("select count(*) from pg_stat_replication") == "0"
+
+        subprocess.run(("mount", "-o", "remount,size=2g", disk), check=True)
+        archiver.catch_up()
+        archiver.stop()
+        assert os.listdir(archiver.volume / "server/base") == [last.id]
+        assert lab.restore_rows() == ["a", "b", "c"]
 
 
 def test_archive_does_not_grow_while_first_backup_keeps_failing() -> None:
@@ -292,12 +394,12 @@ def test_archive_does_not_grow_while_first_backup_keeps_failing() -> None:
         for _ in range(3):
             assert "unreadable" in archiver.fail_program("back-up")[1]
         assert "unreadable" in archiver.wait_for_warning("backup-failed").message
-        useless = {each.name for each in find_segments(archiver.volume)}
+        useless = {each.stem for each in find_segments(archiver.volume)}
         assert useless
 
         def is_deleted_by_next_attempt() -> bool:
             archiver.fail_program("back-up")
-            return useless.isdisjoint(each.name for each in find_segments(archiver.volume))
+            return useless.isdisjoint(each.stem for each in find_segments(archiver.volume))
 
         wait_until(is_deleted_by_next_attempt, "the WAL of the failed attempts is deleted", 60)
         (server.data / "unreadable").unlink()

@@ -45,7 +45,7 @@ def test_archive_restores_times_before_between_and_after_failovers(lab: Replicat
     before = lab.primary.insert("1")
     lab.primary.insert("2")
     lab.catch_up()
-    assert lab.archiver.manifest.format == 1
+    assert not lab.archiver.manifest.history.ancestors
 
     # Both timelines end in the same unfinished segment. No command requests the last row.
     lab.primary.stop()
@@ -53,7 +53,7 @@ def test_archive_restores_times_before_between_and_after_failovers(lab: Replicat
     between = b.insert("3")
     lab.wait_for_time(b.insert("4"))
     lab.archiver.kill()
-    assert lab.archiver.manifest.format == 2
+    assert lab.archiver.manifest.history.ancestors
     check_restore_is_single_server(lab, "1 2 3 4")
 
     # The archiver misses two failovers, and the last primary has no slot.
@@ -76,7 +76,7 @@ def test_archive_restores_times_before_between_and_after_failovers(lab: Replicat
     with lab.restore(at=before) as fork, DatabaseArchiver(fork) as archiver:
         assert fork.query_as_superuser(TIMELINE) == "5"
         archiver.start().catch_up()
-        assert archiver.manifest.format == 1
+        assert not archiver.manifest.history.ancestors
         assert lab.restore_rows(archiver.volume) == ["1"]
     lab.archiver.run_program("test-restore")
     assert lab.archiver.status.warnings == ()
@@ -262,7 +262,7 @@ def test_archiver_follows_single_server_to_new_timeline_only_after_it_was_member
 
         lab.server.start()
         assert "restored to timeline 2" in lab.archiver.start().wait_for_warning("archive-mismatch").message
-        assert lab.archiver.manifest.format == 1
+        assert not lab.archiver.manifest.history.ancestors
 
         lab.server.stop()
         lab.server.settings = replace(lab.server.settings, former_generation="first")

@@ -180,3 +180,34 @@ def test_failed_backup_makes_wal_useless_only_if_acknowledged_and_without_base_b
     assert schedule.find_useless_lsn(failed, coverage) == 5 * SEGMENT + 500
     assert schedule.find_useless_lsn(replace(failed, is_replicated=True, acknowledged_lsn=SEGMENT), coverage) == SEGMENT
     assert schedule.find_useless_lsn(replace(failed, backups=(make_backup(2),)), coverage) == 0
+
+
+def test_last_restorable_backup_is_never_spare() -> None:
+    manifest, coverage = make_archive([1, 2, 3, 5], (1, 3))
+    for changes, count in (
+        ({}, 2),
+        ({"damaged_backups": ("3",)}, 1),
+        ({"is_replicated": True, "acknowledged_lsn": 2 * SEGMENT}, 0),
+    ):
+        assert schedule.select_spare_backups(replace(manifest, **changes), coverage) == manifest.backups[:count]
+    assert schedule.select_spare_backups(manifest, Coverage()) == ()
+
+
+def test_backup_is_due_early_when_wal_of_only_backup_fills_disk() -> None:
+    manifest, coverage = make_archive([1], (1, 1))
+    grown = replace(coverage, size_bytes=3 << 30)
+    assert [schedule.is_backup_due(manifest, grown, DAY_S, free) for free in (1500 << 20, 9 << 30)] == [True, False]
+    assert not schedule.is_backup_due(manifest, coverage, DAY_S, 1500 << 20)
+
+
+def test_failed_restore_test_is_repeated_once_its_cause_is_gone() -> None:
+    manifest, coverage = make_archive([1], (1, 1))
+    failed = replace(manifest, test_job=schedule.record_outcome(JobState(attempts=9), DAY_S + 1, "no space", 500))
+    assert [schedule.is_test_due(failed, coverage, DAY_S + 9, free) for free in (499, 500)] == [False, True]
+    assert schedule.is_test_due(replace(failed, backup_job=JobState(succeeded_at=DAY_S + 5)), coverage, DAY_S + 9, 0)
+
+
+def test_shortened_history_is_reported_for_one_day() -> None:
+    manifest, coverage = make_archive([1], (1, 1))
+    manifest = replace(manifest, shortened_at=DAY_S)
+    assert [list_codes(manifest, coverage, day * DAY_S) for day in (1.9, 2.1)] == [["archive-shortened"], []]

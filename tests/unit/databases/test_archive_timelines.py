@@ -193,3 +193,10 @@ def test_retention_keeps_backup_until_its_successor_is_acknowledged() -> None:
     for acknowledged_lsn, expired in ((599, ()), (600, backups[:1])):
         manifest = make_manifest(make_history(1), acknowledged_lsn, backups=backups)
         assert select_expired_backups(manifest, coverage, 0, 1000) == expired
+
+
+def test_failover_keeps_format_3_and_drops_abandoned_index_entries() -> None:
+    kept, abandoned = Commit(lsn=500, at=1), Commit(lsn=700, at=2)
+    manifest = replace(make_manifest(make_history(1), 500), format=3, index=(kept, abandoned))
+    manifest = follow(manifest, make_history(2, (1, 600))).manifest
+    assert (manifest.format, manifest.index) == (3, (kept,))

@@ -89,6 +89,12 @@ def test_archiver_has_no_member_password_and_waits_for_no_member() -> None:
     assert not spec.depends_on
 
 
+def test_archiver_of_single_server_waits_only_while_volume_is_filled() -> None:
+    single = replace(CONFINED, is_highly_available=False, instance=replace(CONFINED.instance, generation=""))
+    assert not specs.build_archiver_spec(single, build_references(single)).depends_on
+    assert specs.build_archiver_spec(single, build_references(single), is_filling=True).depends_on
+
+
 @pytest.mark.parametrize(
     "changes",
     [

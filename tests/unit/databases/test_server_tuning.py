@@ -36,3 +36,10 @@ def test_warnings_precede_limits() -> None:
         *tuning.find_valkey_warnings({"used_memory": "95", "maxmemory": "100", "aof_last_write_status": "err"}),
     )
     assert [each.code for each in warnings] == ["disk-filling", "wal-retained", "memory-filling", "write-failed"]
+
+
+def test_wal_between_checkpoints_fits_into_almost_full_disk() -> None:
+    disk = tuning.Disk(total_bytes=200 * GIB, free_bytes=700 * MIB)
+    assert "max_wal_size" not in tuning.build_postgres_settings(GIB, disk, GIB)
+    limits = tuning.format_wal_limits(tuning.choose_retained_wal_bytes(disk, 0))
+    assert limits == "max_slot_wal_keep_size = 350MB\nmax_wal_size = 175MB\n"

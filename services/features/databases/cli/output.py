@@ -13,6 +13,7 @@ from swarmbus.features.databases.core.replication import Replication, Survival, 
 from swarmbus.features.databases.core.specs import get_address
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus, is_archive_with_only_copy
+from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.time_format import format_age, format_size, format_time_ago, format_timestamp
 
 HEADER: Final = ("NAME", "ENGINE", "NODE", "STATE", "SIZE", "RESTORABLE", "BACKUPS")
@@ -155,7 +156,7 @@ def describe_new_database(status: DatabaseStatus) -> Iterator[str]:
     if status.replication is not None:
         standbys = (x.node for x in status.replication.members if x.node and x.slot != status.replication.primary_slot)
         yield f"its standbys are on {' and '.join(standbys)}"
-    history = f"continuously to {status.archive_node}, with {database.history_days} days of history"
+    history = f"continuously to {status.archive_node}, with {format_count(database.history_days, 'day')} of history"
     if status.archive_node and status.restorable:
         yield f"it is backed up {history}"
     elif status.archive_node:

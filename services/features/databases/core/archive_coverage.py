@@ -76,8 +76,10 @@ def find_wal_runs(segments: Mapping[int, bool]) -> list[WalRun]:
     return [WalRun(first_segment=first, last_segment=last) for first, last in zip(firsts, lasts, strict=True)]
 
 
-def find_coverage(backups: Sequence[BaseBackup], runs: Sequence[WalRun], segment_bytes: int) -> Coverage:
-    """Combine the base backups and the WAL that are on disk."""
+def find_coverage(
+    backups: Sequence[BaseBackup], runs: Sequence[WalRun], segment_bytes: int, wal_bytes: int = 0
+) -> Coverage:
+    """Combine the base backups and the WAL that are on disk, where the WAL takes ``wal_bytes``."""
     spans = []
     for run in runs:
         if (commit := run.last_commit) is None:
@@ -90,12 +92,11 @@ def find_coverage(backups: Sequence[BaseBackup], runs: Sequence[WalRun], segment
         if usable:
             spans.append(Span(last_segment=run.last_segment, last_commit=commit, backups=usable))
     newest_run_lsn = runs[-1].first_segment * segment_bytes if runs else 0
-    segment_count = sum(run.last_segment - run.first_segment + 1 for run in runs)
     return Coverage(
         spans=tuple(spans),
         last_commit=next((run.last_commit for run in reversed(runs) if run.last_commit is not None), None),
         has_current_backup=any(backup.start_lsn >= newest_run_lsn for backup in backups),
-        size_bytes=sum(backup.size_bytes for backup in backups) + segment_count * segment_bytes,
+        size_bytes=sum(backup.stored_bytes for backup in backups) + wal_bytes,
     )
 
 

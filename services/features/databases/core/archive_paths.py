@@ -26,7 +26,9 @@ def extend_index(manifest: Manifest, commit: Commit) -> tuple[Commit, ...]:
     first_lsn, newest = manifest.backups[0].start_lsn, manifest.backups[-1]
     index = tuple(each for each in manifest.index if each.lsn >= first_lsn)
     step_bytes = max(_INDEX_STEP_BYTES, (commit.lsn - first_lsn) // _INDEX_STEPS)
-    is_needed = not index or commit.lsn - index[-1].lsn >= step_bytes or not newest.precedes(index[-1])
+    is_needed = (
+        not index or commit.lsn - index[-1].lsn >= step_bytes or newest.precedes(commit) > newest.precedes(index[-1])
+    )
     return (*index, commit) if is_needed else index
 
 

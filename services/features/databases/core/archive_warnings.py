@@ -11,8 +11,8 @@ from swarmbus.features.databases.core.archive_schedule import (
     BACKUP_INTERVAL_S,
     DAY_S,
     HOUR_S,
-    RESERVE_BYTES,
     TEST_INTERVAL_S,
+    choose_headroom_bytes,
 )
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
@@ -118,9 +118,16 @@ def _check_jobs(manifest: Manifest, coverage: Coverage, state: ArchiverState) ->
 
 
 def _check_disk(manifest: Manifest, state: ArchiverState) -> Iterator[StatusWarning]:
-    remedy = "free disk space on the archiver's node, or keep fewer days of history"
+    remedy = build_report_remedies(state.name).full_archive.text
+    if manifest.shortened_at is not None and manifest.backups and abs(state.now - manifest.shortened_at) < DAY_S:
+        yield StatusWarning(
+            code="archive-shortened",
+            message=f"the history before {format_timestamp(manifest.backups[0].finished_at)} was deleted early, "
+            "because the archive's disk was almost full; this warning expires a day after the deletion",
+            remedy=remedy,
+        )
     # The space for two base backups gives about a day's notice.
-    wanted_bytes = 2 * (manifest.backups[-1].size_bytes if manifest.backups else 0) + 2 * RESERVE_BYTES
+    wanted_bytes = 2 * (manifest.backups[-1].stored_bytes if manifest.backups else 0) + choose_headroom_bytes(manifest)
     if state.free_bytes < wanted_bytes:
         message = f"the archive's disk has less than the {format_size(wanted_bytes)} that the next two backups need"
         yield StatusWarning(code="archive-disk-filling", message=message, remedy=remedy)

@@ -18,6 +18,7 @@ class ReportRemedies(NamedTuple):
     long_transaction: Remedy
     wraparound: Remedy
     configuration: Remedy
+    full_archive: Remedy
 
 
 def build_report_remedies(name: str) -> ReportRemedies:
@@ -47,5 +48,9 @@ def build_report_remedies(name: str) -> ReportRemedies:
         retry=retry,
         failed_test=suggest("run ", export, " to have another copy; ", retry),
         failed_storage=suggest("check the disk of the archiver's node; ", logs),
+        full_archive=suggest(
+            "free disk space on the archiver's node, or keep less history with ",
+            swarmctl("db update", name, "--history", "1d"),
+        ),
         retained_wal=suggest("run ", swarmctl("why", archiver), " to see why the archiver is behind"),
     )

@@ -54,16 +54,15 @@ def choose_connection_limit(memory_bytes: int) -> int:
 def build_postgres_settings(memory_bytes: int, disk: Disk, shared_memory_bytes: int) -> dict[str, str]:
     """Return the settings that don't change while a server runs. ``shared_memory_bytes`` is the space in /dev/shm."""
     connections = choose_connection_limit(memory_bytes)
-    wal_bytes = _clamp(disk.total_bytes // 20, 64 * MIB, 4 * GIB)
+    wal_bytes = _clamp(disk.total_bytes // 40, 32 * MIB, 80 * MIB)
     sizes = {
         "shared_buffers": max(memory_bytes // 4, 8 * MIB),
         "effective_cache_size": max(memory_bytes * 3 // 4, 8 * MIB),
         "maintenance_work_mem": _clamp(memory_bytes // 16, 4 * MIB, 2 * GIB),
         "work_mem": _clamp(memory_bytes // 4 // connections, MIB, 256 * MIB),
-        "max_wal_size": wal_bytes,
-        "min_wal_size": min(wal_bytes // 2, 80 * MIB),
+        "min_wal_size": wal_bytes,
         # After the loss of the archive, this WAL continues its remote copy, which is some minutes behind the slot.
-        "wal_keep_size": min(wal_bytes // 2, 80 * MIB),
+        "wal_keep_size": wal_bytes,
     }
     return {
         **{name: f"{size // MIB}MB" for name, size in sizes.items()},
@@ -101,6 +100,12 @@ def choose_retained_wal_bytes(disk: Disk, retained_bytes: int, current_limit_byt
     """
     limit = max(min(disk.total_bytes // 10, (disk.free_bytes + retained_bytes) // 2), _RETAINED_WAL_MIN_BYTES)
     return current_limit_bytes if abs(limit - current_limit_bytes) < limit // 10 else limit // MIB * MIB
+
+
+def format_wal_limits(retained_bytes: int) -> str:
+    """Return the settings that limit the WAL. Only a checkpoint deletes WAL, so their distance shrinks with the limit."""
+    checkpoint_bytes = _clamp(retained_bytes // 2, _RETAINED_WAL_MIN_BYTES, 4 * GIB)
+    return f"max_slot_wal_keep_size = {retained_bytes // MIB}MB\nmax_wal_size = {checkpoint_bytes // MIB}MB\n"
 
 
 def find_disk_warnings(disk: Disk) -> Iterator[StatusWarning]:

@@ -339,7 +339,7 @@ def build_archive_inspection_spec(
 
 
 def build_archiver_spec(
-    database: Database, references: References, *, avoided_node_id: NodeId | None = None
+    database: Database, references: References, *, avoided_node_id: NodeId | None = None, is_filling: bool = False
 ) -> specs.ServiceSpec:
     """Return the spec of a database's archiver. A new archive isn't created on the node ``avoided_node_id``.
 
@@ -359,8 +359,9 @@ def build_archiver_spec(
     own = tuple(each for each in task.container.secrets if each.target.name == contract.ARCHIVER_PASSWORD_FILE)
     task = replace(task, container=replace(task.container, secrets=own, stop_grace_period_s=30.0))
     spec = _build_service(database, build_annotations(database, get_archiver_name(database.name)), task)
-    # A dependency needs every task, so it would keep the archiver from starting while one member is down.
-    if not database.instance.generation:
+    # Filling a volume can take hours, in which the archiver would report an outage. Any other server may be unable to
+    # start until the archiver has freed disk space.
+    if is_filling and not database.instance.generation:
         dependency = specs.Dependency(service=database.name, condition=DependencyCondition.HEALTHY)
         spec = replace(spec, depends_on=(dependency,))
     return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")

@@ -18,6 +18,7 @@ PYTHON: Final = "3.13"
 _SERVERS: Final = {Engine.POSTGRES: "postgresql", Engine.VALKEY: "valkey-server"}
 _RESTIC: Final = ("restic", "openssh", "ca-certificates")
 _BARMAN: Final = ("psycopg2", "python-dateutil", "zstandard", "rsync", "file")
+"""Only the archivers of 0.4.0 run Barman. Later ones need the program zstd, on which zstandard depends."""
 _PATRONI: Final = ("psutil", "pyyaml")
 """Its other requirements are a wheel, or are only for patronictl, which swarmbus doesn't run."""
 _TOOLS: Final[Mapping[Engine, tuple[str, ...]]] = {

@@ -487,7 +487,9 @@ async def _apply_archiver(context: Context, database: Database, references: spec
             each.id for each in await context.list_nodes() if can_run_database(each, database, references.architectures)
         ]
         avoided = await wait_for_server_node(context, database) if len(eligible) > 1 else None
-    spec = specs.build_archiver_spec(database, references, avoided_node_id=avoided)
+    server = await find_service(context.client, database.name)
+    is_filling = server is not None and bool(definitions.find_source_mount(server.spec))
+    spec = specs.build_archiver_spec(database, references, avoided_node_id=avoided, is_filling=is_filling)
     for _ in range(_CONFLICTS_MAX):
         with suppress(Conflict):
             return await _store_service(context.client, await find_archiver(context.client, database), spec)

@@ -29,6 +29,7 @@ from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_s
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
@@ -133,7 +134,9 @@ async def run_update(
     database = settings.apply(existing)
     await check_settings(context, database, existing)
     if database.history_days < existing.history_days:
-        context.output.print_to_stderr(f"warning: backups older than {database.history_days} days will be deleted")
+        context.output.print_to_stderr(
+            f"warning: backups older than {format_count(database.history_days, 'day')} will be deleted"
+        )
     if existing.declared_as and database != existing:
         context.output.print_to_stderr(
             f"warning: the file of stack {existing.stack} declares {name}, so its next deployment can revert this change"

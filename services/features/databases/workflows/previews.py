@@ -12,6 +12,7 @@ from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore_sources
 from swarmbus.features.databases.workflows.status import DatabaseStatus
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.operations.context import Context, fetch_cluster_time
 
@@ -46,7 +47,7 @@ async def preview_creation(context: Context, name: str, *, engine: str, is_ha: b
     if is_ha:
         effects.append("It runs on three nodes, and a standby takes over if the primary fails.")
     if kind is Engine.POSTGRES:
-        effects.append(f"It is backed up continuously, with {new.history_days} days of history.")
+        effects.append(f"It is backed up continuously, with {format_count(new.history_days, 'day')} of history.")
     elif await context.is_operator():
         warnings.append(f"It has no backup until an admin runs `swarmctl db backup {name}`.")
     else:

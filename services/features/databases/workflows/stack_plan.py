@@ -46,6 +46,7 @@ from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import NetworkSpec, SecretSpec, ServiceSpec
+from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     can_mount_volume,
@@ -235,7 +236,9 @@ class _DeploymentPlanner:
         if new != old and await self._context.get_role() is not UserRole.VIEWER:
             await management.check_settings(self._context, new, old, is_plan=True)
         if old is not None and new.history_days < old.history_days:
-            self._notices.append(f"the backups of {name} that are older than {new.history_days} days will be deleted")
+            self._notices.append(
+                f"the backups of {name} that are older than {format_count(new.history_days, 'day')} will be deleted"
+            )
         if old is None and new.is_highly_available:
             new = await lifecycle.with_new_generation(self._context, new, self._list_taken_ports())
         if old is not None and old.is_highly_available and declared.is_highly_available is None:

@@ -1,12 +1,12 @@
 """The archiver's main loop: streams WAL, runs the scheduled and the requested jobs, and writes the status file.
 
-Jobs run in threads, so that heartbeats continue. One job at a time changes Barman's files, and a test restore can run
-alongside it.
+Base backups and test restores run in threads, so that heartbeats continue. The main thread compresses and deletes.
 
 Invariants:
 
 - One archiver at a time writes to an archive, and only its main thread changes the manifest.
 - The process can be killed at any point.
+- Starting and pruning need neither a server nor free disk space.
 - A request succeeds only through work that started after it arrived.
 - A position or a base backup is reported as archived only once no failover can abandon it.
 """
@@ -19,7 +19,7 @@ import shutil
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -29,12 +29,19 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import archive_schedule as schedule
 from swarmbus.features.databases.core.archive_coverage import Coverage, summarize_archive
-from swarmbus.features.databases.core.archive_manifest import FORMAT, BaseBackup, History, Manifest, format_lsn
+from swarmbus.features.databases.core.archive_manifest import (
+    COMPRESSED_FORMAT,
+    BaseBackup,
+    Manifest,
+    format_lsn,
+)
+from swarmbus.features.databases.core.archive_paths import extend_index
 from swarmbus.features.databases.core.archive_warnings import LAG_MAX_S, ArchiverState, list_archive_warnings
-from swarmbus.features.databases.programs.archive.barman import Barman
-from swarmbus.features.databases.programs.archive.files import Archive, list_directory
+from swarmbus.features.databases.programs.archive import storage
+from swarmbus.features.databases.programs.archive.base_backups import take_backup
+from swarmbus.features.databases.programs.archive.files import Archive, LackOfSpace
 from swarmbus.features.databases.programs.archive.requests import Caller, RequestListener
-from swarmbus.features.databases.programs.archive.restore import RestoredPosition
+from swarmbus.features.databases.programs.archive.restore import DamagedBackup, RestoredPosition
 from swarmbus.features.databases.programs.archive.restore_check import check_restore
 from swarmbus.features.databases.programs.archive.server_session import Heartbeat
 from swarmbus.features.databases.programs.archive.tools import Tools
@@ -44,7 +51,7 @@ from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.workloads.task_reports import StatusReport, encode_status_report
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.log import Log
 
 HEARTBEAT_INTERVAL_S: Final = 2.0
@@ -55,9 +62,10 @@ _SURVEY_INTERVAL_MAX_S: Final = 20.0
 _SURVEY_COST_FACTOR: Final = 100
 """Limits the surveys of a large archive to about 1% of the time."""
 _DURABLE_INTERVAL_S: Final = 60.0
-_CLEANUP_RETRY_S: Final = 300.0
-_STREAMING_FILES_MAX: Final = 64
-"""The number of segments at which starting Barman to file them is worth its cost."""
+_COMPRESS_S: Final = 1.0
+"""The time in one turn after which no more segments are compressed."""
+_BACKLOG_RESERVE_BYTES: Final = (schedule.RESERVE_BYTES + schedule.STREAM_RESERVE_BYTES) // 2
+"""Replaces the headroom while space is about to return, from a test restore or from uncompressed WAL."""
 _UNCONFIRMED_MAX: Final = 4096
 _CALLERS_MAX: Final = 64
 _REPORTED_PERIODS_MAX: Final = 40
@@ -89,14 +97,13 @@ class Archiver:
         self._work_dir = work_dir
         self._clock = SystemClock()
         self._archive = Archive(root, tools)
-        self._barman = Barman(tools, self._archive, work_dir / "barman")
-        self._manifest = Manifest(format=FORMAT, major_version=settings.major_version)
-        self._stream = WalStream(tools, self._archive, self._barman, lambda: self._manifest, self._save_manifest)
+        self._manifest = Manifest(format=COMPRESSED_FORMAT, major_version=settings.major_version)
+        self._stream = WalStream(tools, self._archive, lambda: self._manifest, self._save_manifest)
         self._coverage = Coverage()
         self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="job")
         self._backup: Future[BaseBackup] | None = None
-        self._cleanup: Future[tuple[BaseBackup, ...]] | None = None
-        """Its result is the base backups that it has deleted."""
+        self._has_backlog = False
+        """Whether the last turn ran out of time to compress segments."""
         self._test: Future[RestoredPosition] | None = None
         self._overtaken_jobs: set[Future[BaseBackup] | Future[RestoredPosition]] = set()
         """The running jobs that started before a failover."""
@@ -106,14 +113,16 @@ class Archiver:
         self._confirmed: Heartbeat | None = None
         now = self._clock.monotonic()
         self._confirmed_at = self._streamed_at = self._progressed_at = self._acknowledged_at = now
-        self._survey_at = self._cleanup_at = self._durable_at = now
-        self._storage_error = self._cleanup_error = ""
+        self._survey_at = self._durable_at = now
+        self._storage_error = ""
 
     def run(self) -> NoReturn:
         """Run until a signal handler raises. Raises a SwarmError or OSError if the archive can't be opened."""
         with ExitStack() as stack:
             stack.callback(os.close, self._lock_archive())
             self._open_archive()
+            # On a full disk, the socket and the manifest need the space that pruning frees.
+            self._run_steps(self._survey_if_due, self._compress_wal, self._prune)
             listener = RequestListener()
             stack.callback(self._stream.save_acknowledged)
             for close in (self._stream.close, self._threads.shutdown, self._tools.stop_all, listener.close):
@@ -121,7 +130,8 @@ class Archiver:
             while True:
                 self._take_turn()
                 is_busy = self._stream.is_starting or self._is_commit_awaited()
-                if caller := listener.accept(_BUSY_INTERVAL_S if is_busy else HEARTBEAT_INTERVAL_S):
+                interval_s = _BUSY_INTERVAL_S if is_busy else HEARTBEAT_INTERVAL_S
+                if caller := listener.accept(0 if self._has_backlog else interval_s):
                     self._add_waiter(caller)
 
     def _lock_archive(self) -> int:
@@ -141,14 +151,24 @@ class Archiver:
             raise FailedPrecondition(
                 f"the archive is for PostgreSQL {manifest.major_version}, not {self._settings.major_version}"
             )
-        self._manifest = manifest
+        storage.remove_unlisted_backups(self._archive, manifest.backups)
+        shutil.rmtree(self._work_dir / "restore-test", ignore_errors=True)
         # An extension that the definition no longer has is still in the older backups.
         extensions = tuple(dict.fromkeys((*manifest.extensions, *self._settings.extensions)))
-        if extensions != manifest.extensions or is_new:
-            self._save_manifest(replace(manifest, extensions=extensions))
-        make_directory(self._archive.saved)
-        self._barman.remove_unlisted_backups([backup.id for backup in manifest.backups])
-        shutil.rmtree(self._work_dir / "restore-test", ignore_errors=True)
+        self._manifest = replace(manifest, extensions=extensions)
+        if is_new:
+            self._save_manifest(self._manifest)
+        elif self._manifest != manifest:
+            self._save_if_space_allows(self._manifest)
+
+    def _save_if_space_allows(self, manifest: Manifest) -> None:
+        """Adopt a change that no restore depends on. If the disk is full, the next save includes it."""
+        self._manifest = manifest
+        with suppress(OSError):
+            self._save_manifest(manifest)
+
+    def _measure_free_bytes(self) -> int:
+        return shutil.disk_usage(self._archive.root).free
 
     def _save_manifest(self, manifest: Manifest) -> None:
         write_atomic(self._archive.manifest_file, msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
@@ -168,20 +188,25 @@ class Archiver:
                 self._unconfirmed.append((now, heartbeat))
             for waiter in self._waiters:
                 waiter.heartbeat = waiter.heartbeat or heartbeat
-        # A full disk must stop neither the cleanup, which frees space, nor the status report.
-        errors = []
-        for step in (self._finish_jobs, self._survey_if_due, self._start_jobs, self._reply_to_waiters):
-            try:
-                step()
-            except (SwarmError, OSError) as error:
-                errors.append(str(error))
-        if errors and errors[0] != self._storage_error:
-            _log.error("cannot maintain the archive", error=errors[0])
-        self._storage_error = errors[0] if errors else ""
+        self._run_steps(
+            self._finish_jobs,
+            self._survey_if_due,
+            self._compress_wal,
+            self._prune,
+            self._start_jobs,
+            self._reply_to_waiters,
+        )
         try:
             self._write_status()
         except OSError as error:
             _log.error("cannot write the status file", error=str(error))
+
+    def _run_steps(self, *steps: Callable[[], None]) -> None:
+        """Run every step, because a failed write must not prevent the pruning that frees space."""
+        errors = list(filter(None, map(_describe_error, steps)))
+        if errors and errors[0] != self._storage_error:
+            _log.error("cannot maintain the archive", error=errors[0])
+        self._storage_error = errors[0] if errors else ""
 
     def _discard_positions(self) -> None:
         """After a failover, the new timeline has other WAL at the positions that the old one reached."""
@@ -218,38 +243,35 @@ class Archiver:
         self._stream.save_unfinished_segment(history, commit.lsn)
         if previous is not None and previous.lsn < commit.lsn:
             self._progressed_at = now
-            if now >= self._durable_at:
+            index = extend_index(self._manifest, previous)
+            if now >= self._durable_at or index != self._manifest.index:
                 # The saved copy ends before the last commit, so a snapshot is certain to have only the previous one.
                 self._stream.flush(history, commit.lsn)
                 self._stream.save_acknowledged()
                 durable_lsn = self._manifest.limit_to_acknowledged(previous.lsn)
-                self._save_manifest(replace(self._manifest, durable_lsn=durable_lsn))
+                self._save_manifest(replace(self._manifest, durable_lsn=durable_lsn, index=index))
                 self._durable_at = now + _DURABLE_INTERVAL_S
 
     def _list_waiters(self, program: Program) -> list[_Waiter]:
         return [waiter for waiter in self._waiters if waiter.caller.request.program is program and not waiter.backup]
 
     def _start_jobs(self) -> None:
-        if (history := self._manifest.history) is None:
-            return
-        now = self._clock.wall()
-        if self._backup is None and self._cleanup is None:
-            self._start_cleanup_if_due(history, now)
         if self._stream.heartbeat is None:
             return
-        waiters = self._list_waiters(Program.BACK_UP)
-        is_idle = self._backup is None and self._cleanup is None
-        if is_idle and (waiters or schedule.is_backup_due(self._manifest, self._coverage, now)):
-            self._save_manifest(
-                replace(self._manifest, backup_job=schedule.record_start(self._manifest.backup_job, now))
-            )
+        now, waiters, manifest = self._clock.wall(), self._list_waiters(Program.BACK_UP), self._manifest
+        if self._backup is None and (
+            waiters or schedule.is_backup_due(manifest, self._coverage, now, self._measure_free_bytes())
+        ):
+            storage.remove_unlisted_backups(self._archive, manifest.backups)
+            self._remove_useless_wal()
+            job = schedule.record_start(manifest.backup_job, now)
+            self._save_manifest(replace(manifest, format=COMPRESSED_FORMAT, backup_job=job))
             _log.info("base backup started")
-            listed_ids = [backup.id for backup in self._manifest.backups]
-            useless_lsn = schedule.find_useless_lsn(self._manifest, self._coverage)
-            self._backup = self._threads.submit(self._barman.take_backup, history, listed_ids, useless_lsn)
+            spare_bytes = sum(each.stored_bytes for each in schedule.select_spare_backups(manifest, self._coverage))
+            self._backup = self._threads.submit(take_backup, self._tools, self._archive, manifest, spare_bytes)
             for waiter in waiters:
                 waiter.is_served = True
-        if self._test is None and self._cleanup is None:
+        if self._test is None:
             self._start_test_if_due(now)
 
     def _start_test_if_due(self, now: float) -> None:
@@ -262,7 +284,9 @@ class Archiver:
         ]
         is_recent = self._clock.monotonic() - self._confirmed_at < LAG_MAX_S
         if waiters or (
-            is_recent and self._backup is None and schedule.is_test_due(self._manifest, self._coverage, now)
+            is_recent
+            and self._backup is None
+            and schedule.is_test_due(self._manifest, self._coverage, now, shutil.disk_usage(self._work_dir).free)
         ):
             self._save_manifest(replace(self._manifest, test_job=schedule.record_start(self._manifest.test_job, now)))
             _log.info("test restore started")
@@ -271,47 +295,64 @@ class Archiver:
             for waiter in waiters:
                 waiter.is_served = True
 
-    def _start_cleanup_if_due(self, history: History, now: float) -> None:
-        if self._test is not None or self._clock.monotonic() < self._cleanup_at:
+    def _compress_wal(self) -> None:
+        self._has_backlog, deadline = False, self._clock.monotonic() + _COMPRESS_S
+        if (history := self._manifest.history) is None:
             return
-        expired = schedule.select_expired_backups(self._manifest, self._coverage, self._settings.history_days, now)
-        if expired or len(list_directory(self._archive.streaming)) > _STREAMING_FILES_MAX:
-            retained = self._manifest.backups[len(expired) :]
-            self._cleanup = self._threads.submit(self._clean_up, history, expired, retained)
+        for path in storage.list_finished_segments(self._archive, history):
+            if self._clock.monotonic() > deadline:
+                self._has_backlog = True
+                return
+            if self._manifest.format != COMPRESSED_FORMAT:
+                self._save_manifest(replace(self._manifest, format=COMPRESSED_FORMAT))
+            storage.compress_segment(self._tools, self._archive, path)
 
-    def _clean_up(
-        self, history: History, expired: tuple[BaseBackup, ...], retained: tuple[BaseBackup, ...]
-    ) -> tuple[BaseBackup, ...]:
-        # Files are deleted before the manifest changes, which works on a full disk, and is repeated after a kill.
-        if expired:
-            self._barman.remove_unlisted_backups([backup.id for backup in retained])
-            self._barman.remove_wal_before(history, retained[0].start_lsn // history.segment_bytes)
-        self._barman.file_finished_segments()
-        return expired
+    def _is_short_of_space(self) -> bool:
+        is_temporary = self._has_backlog or self._test is not None
+        wanted_bytes = _BACKLOG_RESERVE_BYTES if is_temporary else schedule.choose_headroom_bytes(self._manifest)
+        return self._measure_free_bytes() < wanted_bytes
+
+    def _prune(self) -> None:
+        """Delete the expired history, and then the oldest while the disk is almost full."""
+        if (history := self._manifest.history) is None:
+            return
+        now = self._clock.wall()
+        expired = schedule.select_expired_backups(self._manifest, self._coverage, self._settings.history_days, now)
+        for backup in schedule.select_spare_backups(self._manifest, self._coverage):
+            is_early = backup not in expired
+            if (is_early and not self._is_short_of_space()) or not storage.remove_backup(self._archive, backup):
+                break
+            # Files are deleted before the manifest changes, which works on a full disk, and is repeated after a kill.
+            manifest, self._survey_at = schedule.drop_oldest_backup(self._manifest), 0.0
+            storage.remove_wal_before(self._archive, history, manifest.backups[0].start_lsn)
+            self._save_if_space_allows(replace(manifest, shortened_at=now) if is_early else manifest)
+            if is_early:
+                _log.warning("history deleted to free disk space", oldest_backup=manifest.backups[0].id)
+            else:
+                _log.info("expired history deleted", oldest_backup=manifest.backups[0].id)
+        if self._backup is None and self._is_short_of_space():
+            self._remove_useless_wal()
+        if not self._survey_at:
+            self._survey_if_due()  # The status must not offer the deleted times.
+
+    def _remove_useless_wal(self) -> None:
+        if self._manifest.history and (lsn := schedule.find_useless_lsn(self._manifest, self._coverage)):
+            storage.remove_wal_before(self._archive, self._manifest.history, lsn)
 
     def _finish_jobs(self) -> None:
         if (backup := self._backup) is not None and backup.done():
             self._finish_backup(backup)
         if (test := self._test) is not None and test.done():
             self._finish_test(test)
-        if (cleanup := self._cleanup) is not None and cleanup.done():
-            self._cleanup, self._survey_at = None, 0.0
-            self._cleanup_error = _describe_error(cleanup.result)
-            if self._cleanup_error:
-                _log.error("failed to clean up the archive", error=self._cleanup_error)
-                self._cleanup_at = self._clock.monotonic() + _CLEANUP_RETRY_S
-            elif expired := cleanup.result():
-                retained = tuple(backup for backup in self._manifest.backups if backup not in expired)
-                gaps = tuple(gap for gap in self._manifest.gaps if gap.last_commit_at >= retained[0].finished_at)
-                self._save_manifest(replace(self._manifest, backups=retained, gaps=gaps))
-                _log.info("expired history deleted", oldest_backup=retained[0].id)
 
     def _finish_backup(self, future: Future[BaseBackup]) -> None:
         error = _describe_error(future.result)
         if future in self._overtaken_jobs:
             error = "the database failed over during the backup"
         backups = self._manifest.backups if error else (*self._manifest.backups, future.result())
-        job = schedule.record_outcome(self._manifest.backup_job, self._clock.wall(), error)
+        job = schedule.record_outcome(
+            self._manifest.backup_job, self._clock.wall(), error, _get_needed_bytes(future.exception())
+        )
         self._save_manifest(replace(self._manifest, backups=backups, backup_job=job))
         self._backup, self._survey_at = None, 0.0
         self._overtaken_jobs.discard(future)
@@ -338,8 +379,13 @@ class Archiver:
             for waiter in self._list_waiters(Program.TEST_RESTORE):
                 waiter.is_served = False
             return
-        job = schedule.record_outcome(self._manifest.test_job, self._clock.wall(), error)
-        self._save_manifest(replace(self._manifest, test_job=job))
+        job = schedule.record_outcome(
+            self._manifest.test_job, self._clock.wall(), error, _get_needed_bytes(future.exception())
+        )
+        damaged = self._manifest.damaged_backups
+        if isinstance(cause := future.exception(), DamagedBackup) and cause.backup_id not in damaged:
+            damaged += (cause.backup_id,)
+        self._save_manifest(replace(self._manifest, test_job=job, damaged_backups=damaged))
         self._test = None
         if error:
             _log.error("test restore failed", error=error)
@@ -391,7 +437,7 @@ class Archiver:
         if request.program is Program.WAIT_FOR_ARCHIVE and self._coverage.can_restore(request.lsn):
             return f"the archive can restore WAL position {format_lsn(request.lsn)}"
         if (backup := waiter.backup) is not None and any(backup in span.backups for span in self._coverage.spans):
-            return f"took base backup {backup.id} of {format_size(backup.size_bytes)}"
+            return f"took base backup {backup.id} of {format_size(backup.size_bytes)}, compressed to {format_size(backup.stored_bytes)}"
         return ""
 
     def _describe_obstacle(self, waiter: _Waiter) -> str:
@@ -419,13 +465,13 @@ class Archiver:
         state = ArchiverState(
             name=self._settings.name,
             now=self._clock.wall(),
-            free_bytes=shutil.disk_usage(self._archive.root).free,
+            free_bytes=self._measure_free_bytes(),
             lag_s=self._clock.monotonic() - self._confirmed_at,
             backlog_bytes=heartbeat.lsn - commit.lsn if heartbeat and commit else 0,
             safe_wal_bytes=heartbeat.safe_wal_bytes if heartbeat else None,
             stream_error=self._stream.error,
             mismatch=self._stream.mismatch,
-            storage_error=self._storage_error or self._cleanup_error,
+            storage_error=self._storage_error,
         )
         summary = summarize_archive(self._manifest, self._coverage)
         summary = replace(summary, periods=summary.periods[-_REPORTED_PERIODS_MAX:])
@@ -439,6 +485,10 @@ class Archiver:
         temporary = self._work_dir / f"{STATUS_FILE}.new"
         temporary.write_bytes(encode_status_report(report))
         temporary.replace(self._work_dir / STATUS_FILE)
+
+
+def _get_needed_bytes(error: BaseException | None) -> int:
+    return error.needed_bytes if isinstance(error, LackOfSpace) else 0
 
 
 def _describe_error(get_result: Callable[[], object]) -> str:

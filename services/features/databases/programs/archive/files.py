@@ -4,11 +4,11 @@
 
     archive.json                        the manifest
     saved/SEGMENT.partial               copies of unfinished segments
-    server/base/ID/data                 Barman's base backups
+    server/base/ID/base.tar.zst         the base backups; formats 1 and 2 have the directory ``data`` instead
     server/streaming/SEGMENT[.partial]  the WAL that pg_receivewal writes
-    server/wals/PREFIX/SEGMENT          the finished WAL, once Barman has moved it, and the ends of earlier timelines
+    server/wals/PREFIX/SEGMENT[.zst]    the finished WAL, which format 3 compresses, and the ends of earlier timelines
 
-No file contains the archive's own path, and WAL is stored as PostgreSQL wrote it. The manifest's history selects one
+No file contains the archive's own path, and one archive can have files of every format. The manifest's history selects one
 file name for each segment. Readers ignore the files of other timelines, and PostgreSQL's history files.
 
 A reader needs no lock and no pause, if it reads in the order of this list. That is also the order of the names, in
@@ -21,13 +21,15 @@ the finished segment with the content that it read first.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
+import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Final
 
 from msgspec.structs import replace
@@ -41,6 +43,7 @@ from swarmbus.features.databases.core.archive_coverage import (
 )
 from swarmbus.features.databases.core.archive_manifest import (
     MANIFEST_FILE,
+    BaseBackup,
     Commit,
     History,
     Manifest,
@@ -48,15 +51,36 @@ from swarmbus.features.databases.core.archive_manifest import (
     format_lsn,
     parse_lsn,
 )
-from swarmbus.features.databases.programs.archive.tools import Tools
+from swarmbus.features.databases.programs.archive.tools import Tools, choose_scratch_directory
 from swarmbus.features.databases.task_contract import ArchiveSummary
-from swarmbus.kit.errors import DataLoss, FailedPrecondition
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, Unavailable
+from swarmbus.kit.model.syntax.time_format import format_size
 
 PARTIAL: Final = ".partial"
-_SEGMENT: Final = re.compile(r"[0-9A-F]{24}(\.partial)?")
+COMPRESSED: Final = ".zst"
+BACKUP_FILE: Final = "base.tar.zst"
+_SEGMENT: Final = re.compile(r"[0-9A-F]{24}(\.partial|\.zst)?")
 _BACKUP_FILES: Final = ("backup_label", "backup_manifest", "global/pg_control")
 _COMMIT: Final = re.compile(r"^rmgr: Transaction [^\n]*? lsn: (\S+), prev \S+ desc: COMMIT (\S+ \S+) UTC", re.MULTILINE)
 _SCAN_TIMEOUT_S: Final = 120.0
+
+
+class DamagedSegment(DataLoss):
+    """A compressed segment fails its checksum."""
+
+
+class LackOfSpace(ResourceExhausted):
+    needed_bytes = 0
+
+
+def require_free_space(directory: Path, job: str, needed_bytes: int, *, total_bytes: int = 0) -> None:
+    """Raises LackOfSpace. A job that has already written files passes what it would have needed as ``total_bytes``."""
+    if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
+        error = LackOfSpace(
+            f"{job} needs {format_size(needed_bytes)} of disk space, but {format_size(free_bytes)} is free"
+        )
+        error.needed_bytes = max(needed_bytes, total_bytes)
+        raise error
 
 
 class Archive:
@@ -84,8 +108,34 @@ class Archive:
             ) from None
         return decode_manifest(data, str(self.manifest_file))
 
-    def locate_backup(self, backup_id: str) -> Path:
-        return self.base / backup_id / "data"
+    def locate_backup(self, backup: BaseBackup) -> Path:
+        return self.base / backup.id / (BACKUP_FILE if backup.compressed_bytes else "data")
+
+    def list_essential_files(self, backup: BaseBackup) -> list[Path]:
+        path = self.locate_backup(backup)
+        return [path] if backup.compressed_bytes else [path / name for name in _BACKUP_FILES]
+
+    def _has_backup(self, backup: BaseBackup) -> bool:
+        try:
+            size_bytes = sum(path.stat().st_size for path in self.list_essential_files(backup))
+        except FileNotFoundError:
+            return False
+        return backup.compressed_bytes in {0, size_bytes}
+
+    @contextmanager
+    def lock_backup(self, backup: BaseBackup, operation: int = fcntl.LOCK_SH) -> Iterator[None]:
+        """Keep the archiver from deleting a base backup and everything after it. Raises OSError."""
+        descriptor = os.open(self.base / backup.id, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, operation)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def locate_finished_segment(self, name: str) -> tuple[Path, ...]:
+        """Return the paths that a finished segment can have, in the order in which it moves."""
+        filed = self.wals / name[:16] / name
+        return self.streaming / name, filed, filed.with_suffix(COMPRESSED)
 
     def list_wal_files(self, history: History, directory: Path) -> Iterator[tuple[int, os.DirEntry[str]]]:
         """Yield the history's segments in one directory, finished or not, with their numbers."""
@@ -107,27 +157,48 @@ class Archive:
 
     def list_segments(self, history: History) -> dict[int, bool]:
         """Return whether each segment is finished, by its number. A file of the wrong size doesn't count."""
+        return self._measure_segments(history)[0]
+
+    def _measure_segments(self, history: History) -> tuple[dict[int, bool], int]:
         segments: dict[int, bool] = {}
+        sizes: dict[int, int] = {}
         for directory in self.list_wal_directories():
             for number, entry in self.list_wal_files(history, directory):
                 with suppress(FileNotFoundError):
-                    if not segments.get(number) and entry.stat().st_size == history.segment_bytes:
-                        segments[number] = not entry.name.endswith(PARTIAL)
-        return segments
+                    size = entry.stat().st_size
+                    is_valid = size > 0 if entry.name.endswith(COMPRESSED) else size == history.segment_bytes
+                    if is_valid and not segments.get(number):
+                        segments[number], sizes[number] = not entry.name.endswith(PARTIAL), size
+        return segments, sum(sizes.values())
 
     def open_segment(self, history: History, number: int) -> IO[bytes]:
-        """Open the most complete version of a segment. Raises DataLoss."""
+        """Open the most complete version of a segment, without its compression. Raises DataLoss."""
         name = history.format_segment(number)
-        finished = (self.streaming / name, self.wals / name[:16] / name)
+        finished = self.locate_finished_segment(name)
         # The archiver can finish the segment, and delete its copy, between any two of these attempts.
-        streamed, filed, saved = (path.with_suffix(PARTIAL) for path in (*finished, self.saved / name))
+        streamed, filed, saved = (path.with_suffix(PARTIAL) for path in (*finished[:2], self.saved / name))
         for path in (*finished, streamed, *finished, filed, saved):
             with suppress(FileNotFoundError):
+                if path.suffix == COMPRESSED and path.stat().st_size:
+                    return self._decompress(path, history.segment_bytes)
                 file = path.open("rb")
                 if os.fstat(file.fileno()).st_size == history.segment_bytes:
                     return file
                 file.close()
         raise DataLoss(f"WAL segment {name} is missing from the archive")
+
+    def _decompress(self, path: Path, size_bytes: int) -> IO[bytes]:
+        with ExitStack() as stack:
+            file = stack.enter_context(TemporaryFile(dir=choose_scratch_directory()))
+            with self._tools.start("zstd", "-qdc", "--sparse", path, output=file) as zstd:
+                # Exit code 1 is for the input. A failed write has another one.
+                if not zstd.wait(_SCAN_TIMEOUT_S) or zstd.process.returncode not in {0, 1}:
+                    raise Unavailable(f"cannot decompress WAL segment {path.stem}: {zstd.describe_failure()}")
+                if zstd.process.returncode or file.seek(0, os.SEEK_END) != size_bytes:
+                    raise DamagedSegment(f"WAL segment {path.stem} is damaged: {zstd.describe_failure()}")
+            file.seek(0)
+            stack.pop_all()
+            return file
 
     def discard_scans(self) -> None:
         """Make the next survey read the WAL again, because some of it is replaced."""
@@ -143,12 +214,9 @@ class Archive:
     def _survey(self, manifest: Manifest) -> Coverage:
         if (history := manifest.history) is None:
             return Coverage()
-        backups = [
-            backup
-            for backup in manifest.backups
-            if all((self.locate_backup(backup.id) / name).exists() for name in _BACKUP_FILES)
-        ]
-        runs = find_wal_runs(self.list_segments(history))
+        backups = list(filter(self._has_backup, manifest.backups))
+        segments, wal_bytes = self._measure_segments(history)
+        runs = find_wal_runs(segments)
         # WAL before the first backup restores nothing, and the archiver may be deleting it.
         first_lsn = backups[0].start_lsn if backups else 0
         needed = [run for run in runs if run.last_segment >= first_lsn // history.segment_bytes] or runs[-1:]
@@ -159,7 +227,7 @@ class Archive:
         self._known_commits = {
             run.last_commit.lsn // history.segment_bytes: run.last_commit for run in runs if run.last_commit is not None
         }
-        return find_coverage(backups, runs, history.segment_bytes)
+        return find_coverage(backups, runs, history.segment_bytes, wal_bytes)
 
     def _find_last_commit(self, history: History, run: WalRun) -> Commit | None:
         for number in range(run.last_segment, run.first_segment - 1, -1):
@@ -179,11 +247,14 @@ class Archive:
         """Return the last commit that pg_waldump finds, which verifies each record's checksum."""
         with ExitStack() as stack:
             # pg_waldump needs one directory with the final names. Open files stay readable when the archiver moves them.
-            directory = Path(stack.enter_context(TemporaryDirectory(prefix="wal-")))
+            directory = Path(stack.enter_context(TemporaryDirectory(prefix="wal-", dir=choose_scratch_directory())))
             # It also needs one timeline in all names, which it doesn't compare with the content.
             names = [replace(history, ancestors=()).format_segment(number) for number in numbers]
             for number, name in zip(numbers, names, strict=True):
-                descriptor = stack.enter_context(self.open_segment(history, number)).fileno()
+                try:
+                    descriptor = stack.enter_context(self.open_segment(history, number)).fileno()
+                except DamagedSegment:  # The earlier times stay restorable.
+                    return self._scan(history, numbers[:1], start_lsn) if number > numbers.start else None
                 (directory / name).symlink_to(f"/proc/{os.getpid()}/fd/{descriptor}")
             output = self._tools.run(
                 "pg_waldump",
@@ -202,7 +273,7 @@ class Archive:
 
 
 def describe_archive(runtime: Path, root: Path) -> ArchiveSummary:
-    """Return what an archive's files can restore. This reads only the end of each run of WAL, and needs no archiver.
+    """Return the periods that an archive can restore. This reads only the end of each run of WAL, and needs no archiver.
 
     Raises FailedPrecondition if the directory isn't an archive, another SwarmError, or OSError.
     """

@@ -1,7 +1,6 @@
 """Restores an archive into a new data directory. A new server calls this, and so does the archiver's restore test.
 
-PostgreSQL replays the WAL, which it reads from the archive through a shell script. ``barman restore`` isn't used: it can omit the
-unfinished segment and still succeed, and ``barman get-wal`` costs 0.6 s of CPU per segment.
+PostgreSQL replays the WAL, which it reads from the archive through a shell script.
 
 Invariants:
 
@@ -17,7 +16,7 @@ import shlex
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -28,11 +27,17 @@ import msgspec
 from swarmbus.features.databases.core.archive_coverage import RestorePlan, plan_restore
 from swarmbus.features.databases.core.archive_manifest import BaseBackup, History, format_lsn, parse_lsn
 from swarmbus.features.databases.core.archive_timelines import format_timeline_history
-from swarmbus.features.databases.programs.archive.files import Archive, list_directory
+from swarmbus.features.databases.programs.archive.base_backups import unpack_backup
+from swarmbus.features.databases.programs.archive.files import (
+    COMPRESSED,
+    Archive,
+    DamagedSegment,
+    list_directory,
+    require_free_space,
+)
 from swarmbus.features.databases.programs.archive.tools import Child, Tools
 from swarmbus.features.databases.records import SUPERUSER, ArchiveOrigin
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, Unavailable
-from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, sync_file_system
@@ -56,9 +61,15 @@ _CLIENT_VARIABLES: Final = {
     # These override whatever the owner of a database has set with ALTER DATABASE.
     "PGOPTIONS": "-c search_path=pg_catalog,pg_temp -c role=none -c default_transaction_read_only=off"
     " -c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0"
-    " -c local_preload_libraries=",
+    " -c local_preload_libraries="
+    # This disables event triggers.
+    " -c session_replication_role=replica",
 }
 _log = Log("restore")
+
+
+class DamagedBackup(DataLoss):
+    backup_id = ""
 
 
 class RestoredPosition(Value, frozen=True, kw_only=True):
@@ -91,12 +102,14 @@ def restore_archive(
         restore.copy_newest_intact_backup()
         with restore.replay(work_dir, shared_buffers="128MB") as position:
             restore.shut_down()
-        for leftover in ("backup_label.old", "backup_manifest", "postmaster.opts"):
+        for leftover in ("backup_label.old", "tablespace_map.old", "backup_manifest", "postmaster.opts"):
             (restore.target / leftover).unlink(missing_ok=True)
         sync_file_system(restore.target)  # The temporary server ran without fsync.
     except BaseException:
         _empty_directory(restore.target)
         raise
+    finally:
+        restore.close()
     return position
 
 
@@ -113,12 +126,17 @@ class Restore:
         self._history: History = manifest.history
         self._backup = self.plan.backups[0]
         self._server: Child | None = None
+        self._locks = ExitStack()
         self._client_variables = dict(_CLIENT_VARIABLES)
         if manifest.major_version >= 17:
             self._client_variables["PGOPTIONS"] += " -c transaction_timeout=0"
         version = tools.run("postgres", "--version", timeout_s=60).split()[2]
         if version.partition(".")[0] != str(manifest.major_version):
             raise FailedPrecondition(f"cannot restore PostgreSQL {manifest.major_version} with version {version}")
+
+    def close(self) -> None:
+        """Let the archiver delete the base backups that this restore has used."""
+        self._locks.close()
 
     def copy_newest_intact_backup(self) -> None:
         for backup in self.plan.backups[:-1]:
@@ -132,27 +150,42 @@ class Restore:
         self.copy_backup(self.plan.backups[-1])
 
     def copy_backup(self, backup: BaseBackup) -> None:
-        """Copy a base backup and verify the checksums of the copy. Raises DataLoss if the backup is damaged."""
-        if (free_bytes := shutil.disk_usage(self.target).free) < backup.size_bytes:
-            raise ResourceExhausted(
-                f"the restore needs {format_size(backup.size_bytes)} of disk space, but {format_size(free_bytes)} is free"
-            )
+        """Copy a base backup and verify the checksums of the copy. Raises DamagedBackup."""
+        require_free_space(self.target, "the restore", backup.size_bytes)
         self._backup = backup
         try:
-            _copy_directory(self._archive.locate_backup(backup.id), self.target)
-        except FileNotFoundError as error:
-            raise DataLoss(f"base backup {backup.id} was deleted during the restore: {error}") from None
+            # The copy can fill the archive's disk so far that the archiver deletes history.
+            self._locks.enter_context(self._archive.lock_backup(backup))
+            self._copy_and_verify(backup)
+        except (DataLoss, FileNotFoundError) as cause:
+            error = DamagedBackup(f"base backup {backup.id} is damaged or was deleted: {cause}")
+            error.backup_id = backup.id
+            raise error from None
+
+    def _copy_and_verify(self, backup: BaseBackup) -> None:
+        if backup.compressed_bytes:
+            unpack_backup(self._tools, self._archive.locate_backup(backup), self.target)
+        else:
+            _copy_directory(self._archive.locate_backup(backup), self.target)
         with self._tools.start("pg_verifybackup", "--no-parse-wal", "--quiet", "--exit-on-error", self.target) as check:
             if not check.wait(STEP_TIMEOUT_S) or check.process.returncode < 0:
                 raise Unavailable(f"the check of base backup {backup.id} was interrupted")
             if check.process.returncode:
-                raise DataLoss(f"base backup {backup.id} is damaged: {check.describe_failure()}")
+                raise DataLoss(check.describe_failure())
 
     @contextmanager
     def replay(
-        self, work_dir: Path, *, shared_buffers: str, watch: Callable[[], None] = lambda: None
+        self,
+        work_dir: Path,
+        *,
+        shared_buffers: str,
+        is_confined: bool = False,
+        watch: Callable[[], None] = lambda: None,
     ) -> Iterator[RestoredPosition]:
-        """Replay the WAL, verify the position, and keep the promoted server running. ``watch`` can raise to abort."""
+        """Replay the WAL, verify the position, and keep the promoted server running. ``watch`` can raise to abort.
+
+        A confined server can write only to its data directory.
+        """
         work_dir.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix="replay-", dir=work_dir.absolute()) as scratch:
             settings = self._write_settings(Path(scratch), shared_buffers)
@@ -161,7 +194,15 @@ class Restore:
             (self.target / "postgresql.auto.conf").write_text("")
             (self.target / "recovery.signal").touch()
             # SIGQUIT stops the server immediately, and unlike SIGKILL lets it release its shared memory.
-            with self._tools.start("postgres", "-D", self.target, *settings, stop_signal="QUIT") as self._server:
+            with self._tools.start(
+                "postgres",
+                "-D",
+                self.target,
+                *settings,
+                variables={"PGPASSWORD": ""},
+                stop_signal="QUIT",
+                writable=self.target if is_confined else None,
+            ) as self._server:
                 self._wait_for_promotion(self._server, watch)
                 yield self._verify_position()
 
@@ -217,6 +258,7 @@ class Restore:
         # The last segment may be unfinished, so it has another name and can still change.
         last = self._history.format_segment(self.plan.last_segment)
         with (
+            suppress(DamagedSegment),  # The script then fails, but only if the replay needs the segment.
             self._archive.open_segment(self._history, self.plan.last_segment) as source,
             (scratch / last).open("wb") as copy,
         ):
@@ -237,6 +279,7 @@ class Restore:
             f'for directory in {shlex.quote(str(scratch))} {streaming} {wals}/"${{1%????????}}"; do\n'
             '    [ -e "$directory/$1" ] && cat "$directory/$1" > "$2" && exit 0\n'
             "done\n"
+            f'zstd -qdc "$directory/$1{COMPRESSED}" > "$2" && exit 0\n'
             "exit 127\n"
         )
         return script
@@ -286,7 +329,7 @@ def _copy_directory(source: Path, target: Path) -> None:
             shutil.copyfile(entry.path, path)
             path.chmod(0o600)
         else:
-            raise DataLoss(f"the base backup is damaged: {entry.path} is neither a file nor a directory")
+            raise DataLoss(f"{entry.path} is neither a file nor a directory")
 
 
 def _empty_directory(directory: Path) -> None:

@@ -25,12 +25,14 @@ from swarmbus.kit.model.value import Value
 
 RowT = TypeVar("RowT")
 
+KEEPALIVES: Final = "keepalives_idle=30 keepalives_interval=10"
+"""The connection options that end a stream from a lost host."""
 _QUERY_TIMEOUT_S: Final = 30.0
 _SLOT: Final = f"pg_replication_slots where slot_name = '{ARCHIVE_SLOT}'"
 
 
 def build_client_variables(settings: ArchiverSettings, password: str) -> dict[str, str]:
-    """Return the variables with which Barman and PostgreSQL's programs reach the server."""
+    """Return the variables with which PostgreSQL's programs reach the server."""
     return {
         "PGHOST": settings.host,
         "PGPORT": str(settings.port),

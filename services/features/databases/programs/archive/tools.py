@@ -8,20 +8,31 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryFile, gettempdir
 from typing import IO, Final, Self
 
+from swarmbus.features.databases.programs.archive.write_limits import start_with_write_limit
 from swarmbus.kit.errors import Cancelled, Unavailable
 
 _STOP_TIMEOUT_S: Final = 5.0
 _ERROR_TAIL_BYTES: Final = 8192
 _ERROR_MAX_CHARACTERS: Final = 300
-_ERROR: Final = re.compile(r"\b(?:error|ERROR|FATAL|PANIC|EXCEPTION): +(.+)")
+_ERROR: Final = re.compile(r"\b(?:error|ERROR|FATAL|PANIC): +(.+)")
+_SCRATCH_BYTES: Final = 64 << 20
+_MEMORY_DIRECTORY: Final = "/dev/shm"  # noqa: S108 - only for tempfile, which chooses private names
+
+
+def choose_scratch_directory() -> str:
+    """Return the directory for temporary files, which is in memory if the disk is full."""
+    is_full = shutil.disk_usage(gettempdir()).free < _SCRATCH_BYTES
+    return _MEMORY_DIRECTORY if is_full and os.access(_MEMORY_DIRECTORY, os.W_OK) else gettempdir()
 
 
 class Child:
@@ -36,23 +47,26 @@ class Child:
         stop_signal: str,
         is_interactive: bool,
         output: IO[bytes] | None,
+        writable: Path | None,
     ) -> None:
         self._stop_lock = threading.Lock()
-        self._log = TemporaryFile("a+b")  # noqa: SIM115 - closed by __exit__
+        self._log = TemporaryFile("a+b", dir=choose_scratch_directory())  # noqa: SIM115 - closed by __exit__
         self._guard = subprocess.Popen(
             ("/bin/sh", "-c", f"read _; kill -s {stop_signal} 0"), stdin=subprocess.PIPE, process_group=0
         )
         try:
-            self.process = subprocess.Popen(
+            start: Callable[[], subprocess.Popen[bytes]] = partial(
+                subprocess.Popen,
                 command,
                 env=environment,
                 cwd=directory,
                 stdin=subprocess.PIPE if is_interactive else subprocess.DEVNULL,
-                stdout=subprocess.PIPE if is_interactive else output or self._log,
+                stdout=output or (subprocess.PIPE if is_interactive else self._log),
                 stderr=self._log,
                 process_group=self._guard.pid,
                 bufsize=0,
             )
+            self.process = start() if writable is None else start_with_write_limit(writable, start)
         except BaseException:
             self._guard.communicate()
             self._log.close()
@@ -100,15 +114,12 @@ class Tools:
 
     def __init__(self, runtime: Path, variables: Mapping[str, str] | None = None) -> None:
         self._bin = runtime.absolute() / "bin"
-        self.search_path = f"{self._bin}:/usr/bin:/bin"
         # The programs' output is parsed, so it must not depend on the task's locale, time zone, or PG* variables.
         self._environment = {
-            **{name: value for name, value in os.environ.items() if not name.startswith(("PG", "PYTHON", "BARMAN"))},
-            "PATH": self.search_path,
+            **{name: value for name, value in os.environ.items() if not name.startswith(("PG", "ZSTD"))},
+            "PATH": f"{self._bin}:/usr/bin:/bin",
             "LC_ALL": "C",
             "TZ": "UTC",
-            "PYTHONUTF8": "1",
-            "PYTHONNOUSERSITE": "1",
             **(variables or {}),
         }
         self._lock = threading.Lock()
@@ -124,8 +135,12 @@ class Tools:
         stop_signal: str = "KILL",
         is_interactive: bool = False,
         output: IO[bytes] | None = None,
+        writable: Path | None = None,
     ) -> Child:
-        """Start a program, which the caller must close. Raises OSError, or Cancelled after ``stop_all``."""
+        """Start a program, which the caller must close. Raises OSError, or Cancelled after ``stop_all``.
+
+        With ``writable``, the program can write only below that directory, if the kernel has Landlock.
+        """
         with self._lock:
             if self._is_stopped:
                 raise Cancelled("the archiver is stopping")
@@ -136,6 +151,7 @@ class Tools:
                 stop_signal=stop_signal,
                 is_interactive=is_interactive,
                 output=output,
+                writable=writable,
             )
             self._children = [*(each for each in self._children if each.process.returncode is None), child]
             return child
@@ -151,7 +167,7 @@ class Tools:
     ) -> str:
         """Run a program and return its output. Raises Unavailable with the program's errors."""
         with (
-            TemporaryFile() as output,
+            TemporaryFile(dir=choose_scratch_directory()) as output,
             self.start(program, *arguments, directory=directory, variables=variables, output=output) as child,
         ):
             if not child.wait(timeout_s):

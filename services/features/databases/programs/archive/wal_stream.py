@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -22,7 +23,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.archive_manifest import Commit, Gap, History, Manifest, format_lsn
+from swarmbus.features.databases.core.archive_schedule import STREAM_RESERVE_BYTES
 from swarmbus.features.databases.core.archive_timelines import (
+    RECEIVER_NAME,
     ArchiveEnd,
     Continuation,
     Mismatch,
@@ -32,12 +35,24 @@ from swarmbus.features.databases.core.archive_timelines import (
     find_confirmed_lsn,
     plan_continuation,
 )
-from swarmbus.features.databases.programs.archive.barman import Barman
-from swarmbus.features.databases.programs.archive.files import PARTIAL, Archive, list_segment_files
-from swarmbus.features.databases.programs.archive.server_session import Heartbeat, ServerSession, ServerState, ServerWal
+from swarmbus.features.databases.programs.archive.files import (
+    PARTIAL,
+    Archive,
+    DamagedSegment,
+    list_segment_files,
+)
+from swarmbus.features.databases.programs.archive.server_session import (
+    KEEPALIVES,
+    Heartbeat,
+    ServerSession,
+    ServerState,
+    ServerWal,
+)
 from swarmbus.features.databases.programs.archive.tools import Child, Tools
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
+from swarmbus.features.databases.records import ARCHIVE_SLOT
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.model.backoff import back_off_s
+from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, sync_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
@@ -46,7 +61,7 @@ _RETRY_FIRST_S: Final = 0.25
 _RETRY_MAX_S: Final = 1.5
 """Commits are unprotected from a server's start to the next attempt, which costs only one psql process."""
 _COSTLY_RETRY_MAX_S: Final = 30.0
-"""The limit if the server is reachable, because each attempt then starts Barman or reads a segment."""
+"""The limit if the server is reachable, because each attempt then starts the receiver or reads a segment."""
 _STABLE_S: Final = 30.0
 _RECEIVER_START_S: Final = 60.0
 _FETCH_TIMEOUT_S: Final = 120.0
@@ -60,13 +75,11 @@ class WalStream:
         self,
         tools: Tools,
         archive: Archive,
-        barman: Barman,
         get_manifest: Callable[[], Manifest],
         save_manifest: Callable[[Manifest], None],
     ) -> None:
         self._tools = tools
         self._archive = archive
-        self._barman = barman
         self._get_manifest = get_manifest
         self._save_manifest = save_manifest
         self._clock = SystemClock()
@@ -101,9 +114,10 @@ class WalStream:
             return
         was_reachable = False
         try:
+            self._pause_if_disk_is_full()
             self._session = self._session or ServerSession(self._tools)
             state = self._session.read_state()
-            # Barman would pass --synchronous. Even without it, the receiver confirms each segment that it finishes.
+            # Even without --synchronous, the receiver confirms each segment that it finishes.
             if can_count_archiver(state.synchronous_standby_names):
                 self._stop_receiver()
                 raise FailedPrecondition("the server's synchronous_standby_names must not match the archiver")
@@ -112,13 +126,24 @@ class WalStream:
             if self._receiver is None:
                 was_reachable = True
                 self._prepare(self._session, state.source)
-                self._receiver = self._barman.start_receiver()
+                self._receiver = self._start_receiver()
                 self._receiver_started_at = self._clock.monotonic()
                 self._receiver_deadline = self._receiver_started_at + _RECEIVER_START_S
             self._observe_standbys(state)
             self._commit_heartbeat(self._session, self._receiver)
         except (SwarmError, OSError) as error:
             self._back_off(error, is_costly=was_reachable)
+
+    def _pause_if_disk_is_full(self) -> None:
+        """The server then retains the WAL, but discards it before its own disk is full."""
+        if shutil.disk_usage(self._archive.root).free < STREAM_RESERVE_BYTES:
+            self._stop_receiver()
+            raise ResourceExhausted(f"the archive's disk has less than {format_size(STREAM_RESERVE_BYTES)} free")
+
+    def _start_receiver(self) -> Child:
+        """Start streaming WAL. The receiver exits when its connection closes."""
+        source = (f"--dbname=application_name={RECEIVER_NAME} {KEEPALIVES}", f"--slot={ARCHIVE_SLOT}")
+        return self._tools.start("pg_receivewal", *source, "--no-loop", "--no-password", "-D", self._archive.streaming)
 
     def _stop_receiver(self) -> None:
         if self._receiver is not None:
@@ -184,6 +209,8 @@ class WalStream:
     def _prepare(self, session: ServerSession, source: Source) -> None:
         """Make sure that the receiver can start, and that it appends to the server's history."""
         self.save_acknowledged()
+        for directory in (self._archive.saved, self._archive.base, self._archive.streaming, self._archive.wals):
+            make_directory(directory)
         ancestors = session.read_ancestors(source.history.timeline)
         wal = session.read_wal()
         if wal.is_slot_active:
@@ -236,8 +263,13 @@ class WalStream:
             arguments = ("--no-loop", "--no-password", "--no-sync", f"--endpos={format_lsn(end_lsn - 1)}")
             self._tools.run("pg_receivewal", *arguments, "-D", directory, timeout_s=_FETCH_TIMEOUT_S)
             fetched = next(directory.glob(f"{found.format_segment(number)}*"))
-            with fetched.open("rb") as theirs, self._archive.open_segment(history, number) as ours:
+            with (
+                suppress(DamagedSegment),
+                fetched.open("rb") as theirs,
+                self._archive.open_segment(history, number) as ours,
+            ):
                 return theirs.read(offset + 1) == ours.read(offset + 1)
+        return None
 
     def _follow(self, plan: Continuation) -> None:
         """Adopt the server's history. After a kill at any point, the next attempt finds the same branch."""
@@ -282,6 +314,9 @@ class WalStream:
         for entry in list_segment_files(archive.streaming):
             if not history.has_segment(entry.name):
                 self._file_segment(Path(entry.path))
+            elif entry.name.endswith(PARTIAL) and 0 < entry.stat().st_size < history.segment_bytes:
+                # The receiver fills a new file with zeros first, and rejects one in which that was interrupted.
+                os.truncate(entry.path, history.segment_bytes)
         segments = archive.list_segments(history)
         # An empty file marks a position at which the receiver hasn't started yet.
         marked = [number for number, _ in archive.list_wal_files(history, archive.streaming)]
@@ -311,8 +346,7 @@ class WalStream:
         """Move a file out of the receiver's directory. A restore or a snapshot that has started may still need it."""
         directory = self._archive.wals / path.name[:16]
         make_directory(directory)
-        with suppress(FileNotFoundError):  # Barman may have moved it.
-            path.replace(directory / path.name)
+        path.replace(directory / path.name)
         sync_directory(directory)
         sync_directory(path.parent)
 
@@ -336,10 +370,7 @@ class WalStream:
                 copy.write(os.pread(source.fileno(), end - start, start))
             self._saved_lsn = lsn
         for _, entry in self._archive.list_wal_files(history, self._archive.saved):
-            finished = entry.name.removesuffix(PARTIAL)
-            if (self._archive.streaming / finished).exists() or (
-                self._archive.wals / finished[:16] / finished
-            ).exists():
+            if any(map(Path.exists, self._archive.locate_finished_segment(entry.name.removesuffix(PARTIAL)))):
                 Path(entry.path).unlink(missing_ok=True)
 
     def flush(self, history: History, lsn: int) -> None:

@@ -8,7 +8,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.databases.core.server_tuning import CLIENT_AUTHENTICATION, MIB, build_postgres_settings
+from swarmbus.features.databases.core.server_tuning import (
+    CLIENT_AUTHENTICATION,
+    build_postgres_settings,
+    format_wal_limits,
+)
 from swarmbus.features.databases.core.settings import ALLOWED_SETTINGS, START_SETTINGS
 from swarmbus.features.databases.programs.server.process import ServerProcess
 from swarmbus.features.databases.programs.server.task import ServerTask
@@ -29,7 +33,7 @@ def write_wal_limit(data: Path, limit_bytes: int, file_name: str = "postgresql.c
 
     A single server's other settings are arguments, so that a backup doesn't carry them to another host.
     """
-    text = f"# swarmbus replaces this file.\nmax_slot_wal_keep_size = {limit_bytes // MIB}MB\n"
+    text = f"# swarmbus replaces this file.\n{format_wal_limits(limit_bytes)}"
     return _write_if_changed(data / file_name, text)
 
 

@@ -106,7 +106,7 @@ def get_runtime(name: str) -> Path:
 
 
 def find_user_name() -> str:
-    """Return the name of this task's user, which initdb and Barman require. Raises FailedPrecondition."""
+    """Return the name of this task's user, which initdb requires. Raises FailedPrecondition."""
     try:
         return pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
