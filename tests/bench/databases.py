@@ -1,6 +1,6 @@
 """Measures the creation, backup, and restore of a managed PostgreSQL database, and the commits lost with its node.
 
-    python -m tests.bench.databases [gigabytes]
+    python -m tests.bench.databases [--archive-only] [gigabytes ...]
 
 The default is 5 GB of pgbench data. The benchmark needs root, and free disk space for six times the data. Servers run
 on the worker n2. Archivers and clients run on the manager n1. Each node has its own network namespace.
@@ -12,35 +12,51 @@ For lost commits, psql commits the current time up to 100 times per second while
 The figure is the time between the last restored row and the last acknowledged one.
 
 The targets are 15 s for creation, 5 s of lost commits, and twice the baseline plus its replay for a backup or a restore.
+
+Each size also gets a base backup and a restore without a cluster or a load, which is all that ``--archive-only`` runs.
+The targets there are a third of the uncompressed size, 1.5 times the restore time of an uncompressed archive, times that
+grow no faster than the data, and constant memory. For the uncompressed figures, run this file in a checkout of commit
+5cdd0bee3. Memory is the peak sum of the anonymous pages of a task's processes, except for PostgreSQL's server.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
+import re
 import subprocess
-import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 from urllib.parse import urlsplit
 
 import msgspec
 
-from swarmbus.features.databases.records import ARCHIVER_ROLE, Engine
+from swarmbus.agent.taskd.processes import find_descendant_pids
+from swarmbus.features.databases.records import ARCHIVER_ROLE, ArchiveOrigin, Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
     ARCHIVER_PASSWORD_FILE,
     PROGRAM,
+    READY_FILE,
+    RUN_DIRECTORY,
     SETTINGS_VARIABLE,
+    SOURCE_VARIABLE,
     ArchiverSettings,
     ArchiveSummary,
     Program,
 )
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.files import read_text_or_empty
+from tests.support.components import database_server
+from tests.support.components.database_archiver import DatabaseArchiver
+from tests.support.components.database_server import DatabaseServer
 from tests.support.nodes.database_cluster import DatabaseCluster, database_cluster
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.third_party.database_runtimes import install_runtime
@@ -197,8 +213,91 @@ def measure_lost_commits(bench: Bench, name: str) -> None:
     print(f"node killed: lost {len(lost)} of {len(acknowledged)} commits, {lost_s:.2f} s (target: 5 s)", flush=True)
 
 
-def main(gigabytes: float = 5.0) -> None:
-    """Print the figures."""
+@dataclass
+class Usage:
+    elapsed_s: float = 0.0
+    memory_bytes: int = 0
+
+
+@contextmanager
+def measure_usage(task: DatabaseServer) -> Iterator[Usage]:
+    usage, done, started_at = Usage(), threading.Event(), CLOCK.monotonic()
+
+    def sample() -> None:
+        while not done.wait(0.2):
+            pids = {task.process.pid, *find_descendant_pids(task.process.pid)}
+            statuses = (read_text_or_empty(Path(f"/proc/{pid}/status")) for pid in pids)
+            helpers = "".join(each for each in statuses if not each.startswith("Name:\tpostgres\n"))
+            usage.memory_bytes = max(usage.memory_bytes, sum(map(int, re.findall(r"RssAnon:\s+(\d+)", helpers))) << 10)
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        yield usage
+    finally:
+        usage.elapsed_s = CLOCK.monotonic() - started_at
+        done.set()
+        thread.join()
+
+
+def run_without_limit(task: DatabaseServer, *command: str | Path) -> None:
+    with task.spawn(*command, variables={"PGPASSWORD": database_server.APP_PASSWORD}) as process:
+        _, errors = process.communicate()
+    assert process.returncode == 0, errors.decode()
+
+
+def measure_archive(gigabytes: float) -> tuple[int, dict[str, Usage]]:
+    """Return the size of the data, and the usage of each step."""
+    scale = max(1, round(gigabytes * 1e9 / SCALE_BYTES))
+    with (
+        DatabaseServer(memory_bytes=2 << 30) as server,
+        DatabaseArchiver(server.create()) as archiver,
+        DatabaseServer() as restored,
+    ):
+        # The archive starts after the data is generated, so that it doesn't have to receive that WAL.
+        server.query_as_superuser("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
+        login = ("-h", "127.0.0.1", "-p", str(server.port), "-U", "app", "app")
+        run_without_limit(
+            server, server.runtime / "bin/pgbench", "-iq", "--init-steps=dtgp", f"--scale={scale}", *login
+        )
+        server.query_as_superuser("select pg_switch_wal(); checkpoint")
+        os.sync()
+        with measure_usage(archiver.start()) as backup:
+            wait_until(lambda: archiver.manifest.backups or archiver.manifest.backup_job.error, "a backup", TIMEOUT_S)
+        assert archiver.manifest.backups, archiver.log
+        archiver.catch_up()
+        archiver.stop()
+        server.stop()
+        size_bytes = archiver.manifest.backups[0].size_bytes
+        stored_bytes = sum(path.stat().st_blocks * 512 for path in (archiver.volume / "server/base").rglob("*"))
+        os.sync()
+        restored.variables[SOURCE_VARIABLE] = str(archiver.volume)
+        restored.launch(ArchiveOrigin(archive_volume="archive"))
+        ready = restored.work_dir / RUN_DIRECTORY / READY_FILE
+        with measure_usage(restored) as restore:
+            wait_until(lambda: ready.exists() or restored.process.poll() is not None, "the restore", TIMEOUT_S)
+        assert ready.exists(), restored.log
+        assert restored.query("SELECT max(aid) FROM pgbench_accounts") == str(scale * 100_000)
+    share = f"{stored_bytes / size_bytes:.1%} (target: 33.3%)"
+    print(f"{size_bytes / 1e9:.2f} GB: the base backup takes {stored_bytes / 1e6:.1f} MB, {share}")
+    steps = {"base backup": backup, "restore": restore}
+    for step, usage in steps.items():
+        print(f"  {step}: {usage.elapsed_s:.1f} s, {usage.memory_bytes / 1e6:.0f} MB of memory", flush=True)
+    return size_bytes, steps
+
+
+def measure_growth(sizes: list[float]) -> None:
+    (first_bytes, first), *others = map(measure_archive, sorted(sizes))
+    for size_bytes, steps in others:
+        for step, usage in steps.items():
+            print(
+                f"{step}: {size_bytes / first_bytes:.1f} times the data takes "
+                f"{usage.elapsed_s / first[step].elapsed_s:.1f} times as long (target: no more), and "
+                f"{usage.memory_bytes / first[step].memory_bytes:.2f} times the memory (target: 1)"
+            )
+
+
+def measure_cluster(gigabytes: float) -> None:
     # Download the packages first, because the nodes' hosts have no internet access.
     runtime = install_runtime(Engine.POSTGRES, max(ENGINE_VERSIONS[Engine.POSTGRES]))
     with tempfile.TemporaryDirectory(prefix="sbd-") as directory, database_cluster(Path(directory), 2) as cluster:
@@ -210,5 +309,16 @@ def main(gigabytes: float = 5.0) -> None:
         measure_lost_commits(bench, "small")
 
 
+def main() -> None:
+    """Print the figures."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--archive-only", action="store_true", help="skip the measurements that need a cluster")
+    parser.add_argument("gigabytes", type=float, nargs="*", default=[5.0], help="the cluster uses the first size")
+    arguments = parser.parse_args()
+    measure_growth(arguments.gigabytes)
+    if not arguments.archive_only:
+        measure_cluster(arguments.gigabytes[0])
+
+
 if __name__ == "__main__":
-    main(*map(float, sys.argv[1:]))
+    main()
