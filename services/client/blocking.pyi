@@ -28,7 +28,10 @@ from swarmbus.kit.messages import (
     task_reports,
     volumes,
 )
+from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages import rebalance as moves
+from swarmbus.kit.messages import registry_logins as messages
+from swarmbus.kit.messages import stored_operations as messages
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk
 from swarmbus.kit.messages.host_usage import NodeUsage
@@ -60,6 +63,7 @@ from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSp
 from swarmbus.kit.model.states import Availability, LogStream
 from swarmbus.kit.model.status.progress import IDLE_S, Progress
 from swarmbus.kit.model.storage.volumes import VolumeSpec
+from swarmbus.kit.model.stored_operations import OperationScope, OperationState, StoredOperation
 
 class BlockingBackups:
     def read(self) -> tuple[BackupItem, ...]: ...
@@ -162,6 +166,15 @@ class BlockingQuotas:
     def get(self, stack: str, *, stale: bool = False) -> QuotaStatus: ...
     def remove(self, stack: str) -> None: ...
     def check(self, deployment: quotas.CheckQuotasRequest) -> tuple[str, ...]: ...
+
+class BlockingOperations:
+    def list(self, *, stale: bool = False) -> tuple[StoredOperation, ...]: ...
+    def start(self, kind: str, arguments: bytes) -> StoredOperation: ...
+    def follow(self, ref: str, cursor: str = "") -> messages.OperationProgress: ...
+    def cancel(self, ref: str, *, force: bool = False) -> None: ...
+    def report(
+        self, kind: str, scope: OperationScope, step: str, state: OperationState, *, is_incomplete: bool = False
+    ) -> None: ...
 
 class BlockingRegistries:
     def login(
@@ -300,6 +313,7 @@ class BlockingClient:
     sessions: BlockingSessions
     quotas: BlockingQuotas
     releases: BlockingReleases
+    operations: BlockingOperations
     def __init__(
         self, socket: str | Path | None = None, *, timeout_s: float = TIMEOUT_S, bus: Callable[[], Bus] | None = None
     ) -> None: ...

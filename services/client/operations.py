@@ -35,7 +35,11 @@ class Operations:
         """Start to undo an operation, or dismiss its failure. ``force`` stops it without undoing anything."""
         await self._connection.order(messages.CANCEL_OPERATION, messages.CancelOperationRequest(ref=ref, force=force))
 
-    async def report(self, kind: str, scope: OperationScope, step: str, state: OperationState) -> None:
+    async def report(
+        self, kind: str, scope: OperationScope, step: str, state: OperationState, *, is_incomplete: bool = False
+    ) -> None:
         """Record the progress of an operation that the caller runs itself. Only admins can call this."""
-        request = messages.ReportOperationRequest(kind=kind, scope=scope, step=step, state=state)
+        request = messages.ReportOperationRequest(
+            kind=kind, scope=scope, step=step, state=state, is_incomplete=is_incomplete
+        )
         await self._connection.order(messages.REPORT_OPERATION, request)

@@ -22,7 +22,8 @@ async def _list_operations(context: Context, flags: argparse.Namespace) -> None:
         return
     now, rows = await fetch_cluster_time(context), []
     for each in operations:
-        state = "incomplete" if each.is_incomplete or each.is_abandoned(now) else each.state.value
+        is_incomplete = each.is_abandoned(now) if each.state.is_active else each.is_incomplete
+        state = "incomplete" if is_incomplete else each.state.value
         step = "" if each.state is OperationState.SUCCEEDED else each.step
         rows.append((each.id[:12], each.scope.title, state, step, format_age(max(0.0, now - each.started_at)), each.by))
     context.output.table(("ID", "OPERATION", "STATE", "STEP", "AGE", "BY"), rows)

@@ -65,6 +65,7 @@ class ReportOperationRequest(Order, frozen=True, kw_only=True):
     scope: OperationScope
     step: str = ""
     state: OperationState = OperationState.RUNNING
+    is_incomplete: bool = False
 
 
 START_OPERATION = declare_user_write("control.start_operation", StartOperationRequest, OperationReply)

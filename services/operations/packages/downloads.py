@@ -27,6 +27,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 from swarmbus import VERSION
+from swarmbus.client.connection import RUNS_ON_LEADER
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_chunks
@@ -51,6 +52,8 @@ _WHEEL_HINT: Final = "to use a mirror of the Python package index, set PIP_INDEX
 
 
 def get_package_cache() -> Path:
+    if RUNS_ON_LEADER.get():
+        raise FailedPrecondition("the leader cannot download packages: run the command again to upload them")
     chosen = os.environ.get(CACHE_VARIABLE)
     return Path(chosen).expanduser().absolute() if chosen else get_cache_directory() / "packages"
 

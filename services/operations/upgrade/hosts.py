@@ -17,6 +17,8 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.status.remedy import host_command, suggest
+from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES
 from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.operations.context import Context
@@ -33,6 +35,7 @@ from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.provision.system_packages import report_sandbox
 from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
 from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
+from swarmbus.operations.stored.progress import ProgressRecorder, record_progress
 from swarmbus.operations.upgrade import cgroup_repair, discovery, lease_services, remote_upgrade
 from swarmbus.operations.upgrade.plan import (
     RunningNode,
@@ -76,6 +79,16 @@ async def discover_node_hosts(
 
 async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
     """Upgrade the nodes one at a time, and wait for each to rejoin. Stops with a SwarmError at the first failure."""
+    selected = {node.id for node in fleet.nodes}
+    has_all = all(node.id in selected or node.status.archived for node in await context.client.nodes.list())
+    command = host_command("swarmctl node upgrade", *(() if has_all else map(get_node_name, fleet.nodes)))
+    remedy = suggest("run ", command, " again, on the same host and with the same flags")
+    scope = OperationScope(title="upgrade of the nodes", subjects=("cluster:nodes",), remedy=remedy)
+    async with record_progress(context, "node.upgrade", scope) as progress:
+        await _upgrade_in_order(context, fleet, progress)
+
+
+async def _upgrade_in_order(context: Context, fleet: NodeUpgrader, progress: ProgressRecorder) -> None:
     if fleet.unlock_key:
         context.output.print_to_stderr("autolock is enabled: each manager is unlocked automatically after it restarts")
     context.output.on_interrupt = RESUMABLE
@@ -96,6 +109,7 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
             raise FailedPrecondition(why)
         key = await context.client.clusters.unlock_key() if node.role is Role.MANAGER else ""
         running = await lease_services.count_running_slots(context)
+        await progress.start_step(f"upgrading {get_node_name(node)}")
         await asyncio.to_thread(fleet.upgrade_node, node, key)
         timeout_message = (
             f"{get_node_name(node)} is running the new version but has not rejoined the cluster: check its log"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -41,7 +42,13 @@ def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_pa
         backup = run_swarmctl(*volume, "backup", live.name, "--to", f"n1:{tmp_path}/backups", timeout_s=120.0)
         assert backup.returncode == 0, backup.stderr
         check = "[ $(wc -l < /data/db-1) = 6 ] && [ $(wc -l < $SWARMBUS_VOLUME_CACHE/log) = 1 ]"
-        done = run_swarmctl(*volume, "test-restore", live.name, "--check", check, timeout_s=200.0)
+        with ThreadPoolExecutor(1) as pool:
+            command = pool.submit(run_swarmctl, *volume, "test-restore", live.name, "--check", check, timeout_s=200.0)
+            wait_until(lambda: "step: running db" in node.swarmctl("why"), "the copy starts", timeout_s=120.0)
+            node.kill_process("dispatcher")  # The next dispatcher must finish the test.
+            done = command.result()
         assert done.returncode == 0, done.stderr
+        assert "succeeded" in node.swarmctl("operation", "ls")
+        assert "drill" not in node.swarmctl("service", "ls")
         assert (live / "db-1").read_text().split() == ["variable", "config", "literal"]
         assert live.with_name("shop_cache").joinpath("log").read_text() == "cached\n"

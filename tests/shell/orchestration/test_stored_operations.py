@@ -19,11 +19,19 @@ from swarmbus.kit.model.extensions import OPERATIONS_KIND
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import UserRole, decode_user, encode_user_resource
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.model.stored_operations import VALUE_BYTES_MAX, OperationScope, OperationState, StoredOperation
+from swarmbus.kit.model.status.remedy import swarmctl
+from swarmbus.kit.model.stored_operations import (
+    VALUE_BYTES_MAX,
+    OperationScope,
+    OperationState,
+    StoredOperation,
+    decode_operations,
+)
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.progress import record_progress
 from swarmbus.operations.stored.submission import follow_operation, run_operation, submit_operation
 from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render, run
 from tests.support.simulated.convergence import a_node
@@ -278,5 +286,37 @@ def test_command_runs_operation_itself_while_manager_has_earlier_version(check: 
         await asyncio.wait([command])
         assert work.calls == [("run", None), ("undo", 7)]
         assert await work.complete() == "admin in the command"
+
+    check(test)
+
+
+def test_operation_from_cluster_backup_is_not_replayed(check: Any) -> None:
+    async def test(work: Work) -> None:
+        stored = work.blog.state.resources[(await work.start()).id]
+        (record,) = decode_operations([rules.stop_restored_operation(stored, 5.0)])
+        assert (record.operation.state, record.operation.is_incomplete) == (OperationState.FAILED, True)
+
+    check(test)
+
+
+def test_abandoned_command_is_issue_until_later_run_succeeds(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    scope = OperationScope(title="work on shop", subjects=("stack:shop",), stack="shop", remedy=swarmctl("stack ls"))
+
+    async def test(work: Work) -> None:
+        async with record_progress(work.context, "move", scope) as progress:
+            await progress.start_step("moving")
+            assert "(step: moving)" in (await work.client.why("shop")).notes[0]
+            progress.has_failed = True
+        assert await work.list_issues() == []
+        with monkeypatch.context() as patch:
+            patch.setattr(rules, "REPORT_INTERVAL_S", -1.0)
+            await work.client.operations.report("move", scope, "moving", OperationState.RUNNING)
+        for has_failed in True, False:
+            (issue,) = (each for each in (await work.client.why("shop")).issues if "work on" in each.text)
+            assert issue.commands[0] == scope.remedy.commands[0]
+            async with record_progress(work.context, "move", scope) as progress:
+                await progress.start_step("moving")
+                progress.has_failed = has_failed
+        assert await work.list_issues() == []
 
     check(test)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from swarmbus.agent.drivers.process.spec import check_task_supported
 from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL, RESTORE_TEST_LABEL
 from swarmbus.features.volume_backups.system_tasks import Restore
+from swarmbus.features.volume_backups.workflows import restore_tests
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.objects import EngineDescription, JobStatus, LocalVolume, SavedVolume, Service, Task
@@ -25,6 +27,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, run_cli
+from tests.support.components.stored_operations import CrashOutcome, run_with_crash
 from tests.support.fakes.control_server import AT, ControlServer, ServedSocket
 from tests.support.fakes.scripted_dispatcher import make_spec, make_task
 
@@ -198,7 +201,29 @@ def test_restore_test_records_nothing_when_destination_changes(cluster: Cluster)
 def test_restore_test_reports_leftovers_when_cleanup_times_out(cluster: Cluster) -> None:
     cluster.prepare()
     cluster.server.fail_before[control.REMOVE_SERVICE.name] = deque([DeadlineExceeded("no response")] * 100)
-    assert cluster.run_restore_test(code=6).endswith("`swarmctl volume test-restore --force data` to clean up\n")
+    assert "is incomplete; its last step was: removing drill-data-" in cluster.run_restore_test(code=6)
+
+
+@pytest.mark.parametrize(("flags", "result"), [((), "good"), ((MOUNT,), "bad")])
+def test_restore_test_has_same_result_and_no_leftovers_after_crash_at_any_write(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], result: str
+) -> None:
+    outcomes: list[CrashOutcome] = []
+
+    async def crash(*args: Any) -> str:
+        outcomes.append(await run_with_crash(*args, at_write=len(outcomes) + 1))
+        return ""
+
+    monkeypatch.setattr(restore_tests, "run_operation", crash)
+    cluster.prepare(*flags)
+    state = cluster.server.state
+    before = {*state.services, *state.local_volumes}
+    while not outcomes or outcomes[-1].has_crashed:
+        cluster.run_restore_test(code=0)
+        assert (outcomes[-1].error is None) == (result == "good")
+        assert cluster.result.startswith(result)
+        assert {*state.services, *state.local_volumes} == before
+    assert len(outcomes) > 5
 
 
 @pytest.mark.parametrize(("is_moved", "expected"), [(False, "4f2a9c1e"), (True, "changed the destination")])

@@ -17,7 +17,7 @@ from swarmbus.operations.stored.kinds import HELD_SUBJECTS, AnyOperationKind, Jo
 
 class CrashOutcome(msgspec.Struct):
     has_crashed: bool = False
-    """False if the operation has fewer writes than ``at_write``, which ends a loop over all writes."""
+    """False if the operation has fewer writes than ``at_write``, which stops a loop over all writes."""
     result: Any = None
     error: SwarmError | None = None
     """The error after which the operation was undone."""

@@ -212,7 +212,8 @@ def finish(record: OperationRecord, result: bytes, now: float) -> OperationRecor
 
 def abandon(record: OperationRecord, error: errors.SwarmError, now: float) -> OperationRecord:
     """Return the record of an operation that is neither finished nor undone."""
-    record = with_outcome(replace(record, is_acknowledged=False), obstacle=StoredError.from_error(error))
+    record = replace(record, arguments=b"", checkpoint=b"", is_acknowledged=False)
+    record = with_outcome(record, obstacle=StoredError.from_error(error))
     return _with_operation(record, state=OperationState.FAILED, is_incomplete=True, finished_at=now)
 
 
@@ -244,7 +245,11 @@ def report_operation(state: StoreState, request: ReportOperationRequest, by: str
     scope = _admit_scope(state, request.scope, None)
     record_id = ResourceId(derive_object_id("reported-operation", "/".join((request.kind, *scope.subjects)), "unnamed"))
     records = list_records(state)
-    old = next((each.operation for each in records if each.operation.id == record_id), None)
+    old = next(
+        (each.operation for each in records if each.operation.id == record_id and not each.is_acknowledged), None
+    )
+    # A run that fails early doesn't complete the work of an earlier run.
+    is_incomplete = request.is_incomplete or (old is not None and (old.is_incomplete or old.is_abandoned(now)))
     operation = StoredOperation(
         id=record_id,
         kind=limit_text(request.kind),
@@ -255,10 +260,10 @@ def report_operation(state: StoreState, request: ReportOperationRequest, by: str
         started_at=old.started_at if old and old.state.is_active and not old.is_abandoned(now) else now,
         deadline=now + 4 * REPORT_INTERVAL_S,
         finished_at=0.0 if request.state.is_active else now,
-        is_incomplete=request.state is OperationState.FAILED,
+        is_incomplete=is_incomplete and request.state is not OperationState.SUCCEEDED,
         is_run_by_client=True,
     )
-    record = OperationRecord(operation=operation)
+    record = OperationRecord(operation=operation, is_acknowledged=not (request.state.is_active or is_incomplete))
     if record_id not in state.resources:
         return _create_record(state, record, records)
     return RequestResult(ops=update_record(state, record), obj=state.resources[record_id])

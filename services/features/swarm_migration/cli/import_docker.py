@@ -26,6 +26,9 @@ from swarmbus.features.swarm_migration.workflows.reporting import Outcome
 from swarmbus.features.swarm_migration.workflows.source import DOCKER_SOCKET, UNIX, DockerSwarm
 from swarmbus.features.swarm_migration.workflows.stack_move import MoveOptions, StackMove
 from swarmbus.kit.model.parsing import parse_duration_s
+from swarmbus.kit.model.status.remedy import host_command, suggest
+from swarmbus.kit.model.stored_operations import OperationScope
+from swarmbus.operations.stored.progress import record_progress
 
 
 def _add_arguments(parser: CommandParser) -> None:
@@ -121,15 +124,30 @@ async def _move_stack(context: Context, flags: argparse.Namespace, source: Docke
     if not flags.apply:
         context.output.print_line(f"nothing was changed: use --apply to {'roll back' if flags.rollback else 'migrate'}")
         return CommandExitCode.OK
-    if flags.rollback:
-        outcome = await stack_return.apply_return(move, plan)
-        reminder = "Docker Swarm runs the stack without the changes that are listed above"
-    else:
-        outcome = await migration.apply_migration(move, plan)
-        reminder = "this cluster still differs from Docker Swarm; see the commands above"
+    async with record_progress(context, "stack.migrate", _describe_move(flags)) as progress:
+        if flags.rollback:
+            await progress.start_step("moving the services")
+            outcome = await stack_return.apply_return(move, plan)
+            reminder = "Docker Swarm runs the stack without the changes that are listed above"
+        else:
+            outcome = await migration.apply_migration(move, plan, progress)
+            reminder = "this cluster still differs from Docker Swarm; see the commands above"
+        progress.has_failed = not outcome.is_ok
     if differences and outcome.is_ok:
         context.output.print_to_stderr(f"warning: {reminder}")
     return _get_exit_code(outcome)
+
+
+def _describe_move(flags: argparse.Namespace) -> OperationScope:
+    stack, host = flags.stack, ("--host", flags.host) if flags.host else ()
+    migrate = host_command("swarmctl import docker", *host, "--stack", stack, "--apply")
+    undo = host_command("swarmctl import docker", *host, "--stack", stack, "--rollback", "--apply")
+    return OperationScope(
+        title=f"return of stack {stack} to Docker Swarm" if flags.rollback else f"migration of stack {stack}",
+        subjects=(f"stack:{stack}",),
+        stack=stack,
+        remedy=suggest("run ", migrate, " to start the stack here, or ", undo, " to start it in Docker Swarm"),
+    )
 
 
 def _parse_move_options(flags: argparse.Namespace) -> MoveOptions:

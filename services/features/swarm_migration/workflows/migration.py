@@ -35,6 +35,7 @@ from swarmbus.kit.model.security.registry_logins import get_login, is_same_regis
 from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.stacks import list_secrets_and_configs
+from swarmbus.operations.stored.progress import ProgressRecorder
 from swarmbus.spec.registry import add_registry_auth
 
 
@@ -90,14 +91,16 @@ async def compare_clusters(move: StackMove, plan: MovePlan) -> list[Difference]:
     return [*nodes, *images.list_missing_logins(specs, private)]
 
 
-async def apply_migration(move: StackMove, plan: MovePlan) -> Outcome:
+async def apply_migration(move: StackMove, plan: MovePlan, progress: ProgressRecorder) -> Outcome:
     """Apply a migration's steps, and roll back if the services that it starts don't work."""
+    await progress.start_step("pulling images")
     try:
         plan = await _pull_images(move, plan)
     except SwarmError as error:
         return _report_nothing_stopped(move, error)
     verification = await move.plan_verification(plan)
     cutover = Cutover(move.context, move.observer, move.source, verification)
+    await progress.start_step("moving the services")
     with move.explain_abort():
         try:
             prepared = await _prepare(move, plan, cutover)

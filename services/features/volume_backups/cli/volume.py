@@ -227,7 +227,7 @@ def _add_test_restore_arguments(parser: CommandParser) -> None:
         help="how long to wait for the service to become healthy (default 10m)",
     )
     add_boolean_flag(parser, "--read-all", help="first check that all backup data is readable, including older backups")
-    add_boolean_flag(parser, "-f", "--force", help="remove the leftovers of an interrupted restore test")
+    add_boolean_flag(parser, "-f", "--force", help="ignored, because the cluster cleans up after an interrupted test")
 
 
 async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> None:
@@ -241,7 +241,6 @@ async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> N
         check=flags.check,
         timeout_s=parsing.parse_duration_s(flags.timeout, "--timeout"),
         read_all=flags.read_all,
-        force=flags.force,
     )
     context.output.print_line(summary)
 

@@ -3,9 +3,8 @@
 This implements ``swarmctl volume test-restore``. A test creates a restore job, a volume, and possibly a service and a
 network, and removes them afterward.
 
-A test never removes a user's objects. Its volume has a random name that the job records, and its service and network
-have a label with the job's ID, which only admins can set. The job is removed last, so that ``--force`` can use it to
-find the objects left by a test that was killed.
+A test is a stored operation. It never removes a user's objects: its volume has a random name that the checkpoint
+records, and its service and network have a label with the restore job's ID, which only admins can set.
 
 A test records "good" only if the copy could find the restored data wherever the service finds its own, and "bad" only
 if a task that used the backup failed. Any other error leaves the recorded result unchanged. The restore job of a
@@ -30,22 +29,27 @@ from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL, RES
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME, Restore, is_same_repository
 from swarmbus.features.volume_backups.workflows import restore
 from swarmbus.features.volume_backups.workflows.backup import get_backup_job
-from swarmbus.features.volume_backups.workflows.jobs import list_backup_jobs
+from swarmbus.features.volume_backups.workflows.jobs import get_job_repository, list_backup_jobs
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, Outdated
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.data_mounts import get_node_template_fields, list_slot_volume_mounts
-from swarmbus.kit.model.ids import NetworkId, NodeId
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
+from swarmbus.kit.model.status.remedy import suggest, swarmctl
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_reference_names
 from swarmbus.kit.model.storage.volume_copies import build_shell_command
+from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.secret_variables import select_secret_variables_label
+from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
@@ -55,12 +59,16 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
+from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.submission import run_operation
 from swarmbus.operations.system_services import build_service_name
 
 CONTAINED: Final = frozenset({"docker", "oci"})
 """Drivers whose tasks can run with only a loopback interface."""
 STABLE_S = 3.0
 """How long a service without a health check must keep running."""
+RESTORE_TIMEOUT_S: Final = 86400.0
+"""The time limit of a test, in addition to the wait for the service."""
 NAME_PREFIX_MAX = 36
 MESSAGE_CHARACTERS_MAX = 500
 _STARTED: Final = frozenset({TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED})
@@ -75,6 +83,26 @@ class VolumeUser(NamedTuple):
     """The mount sources that expand to the volume's name."""
 
 
+class RestoreTestRequest(Value, frozen=True, kw_only=True):
+    job_id: ServiceId
+    volume: VolumeKey
+    backup: restore.BackupSelection
+    service_ref: str | None = None
+    check: str | None = None
+    timeout_s: float
+    read_all: bool = False
+
+
+class RestoreTestCheckpoint(Value, frozen=True, kw_only=True):
+    volume: VolumeKey
+    """The temporary volume."""
+    started_at: float
+    is_modified: bool = False
+    """Whether a task may have written to the volume, so that a resumed test must restore the backup again."""
+    summary: str = ""
+    """Set when the test has passed, and its result is recorded."""
+
+
 async def run_restore_test(
     context: Context,
     ref: str,
@@ -84,61 +112,125 @@ async def run_restore_test(
     check: str | None,
     timeout_s: float,
     read_all: bool,
-    force: bool,
 ) -> str:
     """Test a volume's backup, record the result on its backup job, and return a summary; raises if the test fails."""
     job = await get_backup_job(context, ref)
     [(_, backup)] = list_backup_jobs((job,))
-    key, request = backup.volume, await restore.select_backup(context, job, ref, at)
+    selected = await restore.select_backup(context, job, ref, at)
+    request = RestoreTestRequest(
+        job_id=job.id,
+        volume=backup.volume,
+        backup=selected._replace(before="", listed=tuple(filter(None, (selected.selected_snapshot,)))),
+        service_ref=service_ref,
+        check=check,
+        timeout_s=timeout_s,
+        read_all=read_all,
+    )
+    return await run_operation(context, RESTORE_TEST, request)
+
+
+def _describe_test(request: RestoreTestRequest) -> OperationScope:
+    ref = get_volume_reference_names(request.volume)[1]
+    return OperationScope(
+        title=f"restore test of volume {request.volume.name}",
+        subjects=(f"{request.volume.engine or 'node'}-restore-test:{request.volume.name}",),
+        timeout_s=RESTORE_TIMEOUT_S + request.timeout_s,
+        remedy=suggest("run ", swarmctl("volume test-restore", ref), " again"),
+    )
+
+
+async def _run_test(context: Context, request: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]) -> str:
+    done = journal.checkpoint
+    if done is None or not done.summary:
+        done = await _test_backup(context, request, journal)
+        await journal.save(f"removing {done.volume.name}", done, forward_only=True)
+    await _clean_up(context, request, journal)
+    duration = format_age(max(0.0, context.clock.wall() - done.started_at))
+    return f"{done.summary}. All test objects were removed; the test took {duration}"
+
+
+async def _test_backup(
+    context: Context, request: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]
+) -> RestoreTestCheckpoint:
+    key, backup, job = request.volume, request.backup, await context.client.services.get(request.job_id)
+    if get_job_repository(job)._replace(given=()) != backup.source._replace(given=()):
+        raise FailedPrecondition(f"the destination of {job.name} changed during the test: run the test again")
     services = await context.client.services.list()
     nodes = await context.client.nodes.list(Filters(archived=True))
     users = _find_volume_users(services, nodes, key, await list_volume_copies(context, key))
-    user = _select_service(list(users), key.name, service_ref)
-    if user is None and check:
+    user = _select_service(list(users), key.name, request.service_ref)
+    if user is None and request.check:
         raise InvalidArgument.at("--check", f"requires a task to run in, but no service mounts {key.name}")
     if user is not None:
         _check_bind_mounts(user, key.name)
     constraints = () if user is None else _build_test_constraints(user.service, nodes)
-    await _remove_earlier_tests(context, services, key, force=force)
-    name = f"{build_service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
-    volume = VolumeKey(engine=key.engine, name=name)
-    context.output.print_to_stderr(f"restoring {request} as {name}")
-    started_at, summary = context.clock.monotonic(), key.name
-    args = ["--verify", *(["--read-all"] if read_all else [])]
-    restore_job = await restore.start_restore(context, volume, request, args, constraints, {TESTED_VOLUME: key.name})
+    if (checkpoint := journal.checkpoint) is None or checkpoint.is_modified:
+        await _clean_up(context, request, journal)
+        name = f"{build_service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
+        checkpoint = RestoreTestCheckpoint(
+            volume=VolumeKey(engine=key.engine, name=name), started_at=context.clock.wall()
+        )
+        await journal.save(f"restoring the backup as {name}", checkpoint)
+    volume, args = checkpoint.volume, ["--verify", *(["--read-all"] if request.read_all else [])]
+    context.output.print_to_stderr(f"restoring {backup} as {volume.name}")
+    restore_job = _find_restore_job(services, volume) or await restore.start_restore(
+        context, volume, backup, args, constraints, {TESTED_VOLUME: key.name}
+    )
     restore_test = _RestoreTest(context, volume, restore_job)
     try:
-        summary += await restore_test.restore_backup(request)
+        summary = key.name + await restore_test.restore_backup(backup)
         if user is None:
             summary += ", but no service mounts the volume, so only its files were verified"
         else:
-            summary += await restore_test.start_service(user, timeout_s)
-            summary += await restore_test.run_check_command(check) if check else ""
+            await journal.save(f"running {user.service.name} as {volume.name}", replace(checkpoint, is_modified=True))
+            summary += await restore_test.start_service(user, request.timeout_s)
+            summary += await restore_test.run_check_command(request.check) if request.check else ""
     except (FailedPrecondition, DeadlineExceeded) as error:
-        if restore_test.has_backup_failed:
+        if restore_test.has_backup_failed and not is_transient(error):
             await _record_result(context, job, f"bad: {error}")
         else:
             error.add_note("the backup could not be tested, so no result was recorded")
         raise
-    finally:
-        context.output.on_interrupt = f"interrupted: run `swarmctl volume test-restore --force {ref}` to clean up"
-        await restore_test.clean_up()
-        context.output.on_interrupt = ""
     await _record_result(context, job, "good" if user else "good (files only, because no service mounts the volume)")
-    return (
-        f"{summary}. All test objects were removed; the test took {format_age(context.clock.monotonic() - started_at)}"
-    )
+    return replace(checkpoint, summary=summary)
 
 
-async def _remove_earlier_tests(context: Context, services: Sequence[Service], key: VolumeKey, *, force: bool) -> None:
+def _find_restore_job(services: Sequence[Service], volume: VolumeKey) -> Service | None:
+    kinds = ((each, classify_system_task(each.spec)) for each in services)
+    return next((each for each, kind in kinds if isinstance(kind, Restore) and kind.volume == volume), None)
+
+
+async def _clean_up(context: Context, _: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]) -> None:
+    """Remove everything that a test created. The restore job is last, because it marks the volume as temporary."""
+    if journal.checkpoint is None:
+        return
+    client, key = context.client, journal.checkpoint.volume
+    services = await client.services.list()
     for service in services:
-        kind = classify_system_task(service.spec)
-        if isinstance(kind, Restore) and (kind.volume.engine, kind.tested) == (key.engine, key.name):
-            if not force:
-                raise FailedPrecondition(
-                    f"a restore test of {key.name} is in progress or was killed: use --force to remove its leftovers"
-                )
-            await _RestoreTest(context, kind.volume, service).clean_up()
+        if service.name == key.name and RESTORE_TEST_JOB_LABEL in service.spec.annotations.labels:
+            with suppress(NotFound):
+                await client.services.remove(service.id)
+    for volume in await restore.list_reported_volume_copies(context, key):
+        remove = partial(client.volumes.remove_local, get_volume_reference_names(key)[1], volume.node_id)
+        await restore.remove_when_unused(context, remove)
+    for network in await client.networks.list():
+        if network.name == key.name and RESTORE_TEST_JOB_LABEL in network.spec.annotations.labels:
+            await restore.remove_when_unused(context, partial(client.networks.remove, network.id))
+    if job := _find_restore_job(services, key):
+        with suppress(NotFound):
+            await client.services.remove(job.id)
+
+
+RESTORE_TEST: Final = OperationKind(
+    name="volume.test-restore",
+    arguments=RestoreTestRequest,
+    checkpoint=RestoreTestCheckpoint,
+    result=str,
+    describe=_describe_test,
+    run=_run_test,
+    undo=_clean_up,
+    role=UserRole.ADMIN,
+)
 
 
 def _find_volume_users(
@@ -229,7 +321,7 @@ async def _record_result(context: Context, job: Service, result: str) -> None:
 
 
 class _RestoreTest:
-    """Creates and removes the volume, service, and network of one restore test, which all have the same name."""
+    """Creates the volume, service, and network of one restore test, which all have the same name."""
 
     def __init__(self, context: Context, key: VolumeKey, job: Service) -> None:
         self._context = context
@@ -302,22 +394,6 @@ class _RestoreTest:
                 f"the restore test's check command exited with code {code}" + (f": {output}" if output else "")
             )
         return ", the check passed"
-
-    async def clean_up(self) -> None:
-        """Remove everything that the test created, the restore job last."""
-        client = self._client
-        for service in await client.services.list():
-            if service.spec.annotations.labels.get(RESTORE_TEST_JOB_LABEL) == self._job.id:
-                with suppress(NotFound):
-                    await client.services.remove(service.id)
-        for volume in await restore.list_reported_volume_copies(self._context, self._key):
-            remove = partial(client.volumes.remove_local, get_volume_reference_names(self._key)[1], volume.node_id)
-            await restore.remove_when_unused(self._context, remove)
-        for network in await client.networks.list():
-            if network.spec.annotations.labels.get(RESTORE_TEST_JOB_LABEL) == self._job.id:
-                await restore.remove_when_unused(self._context, partial(client.networks.remove, network.id))
-        with suppress(NotFound):
-            await client.services.remove(self._job.id)
 
 
 def restore_test_spec(
