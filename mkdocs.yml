@@ -92,6 +92,7 @@ nav:
           - reference/drivers.md
           - reference/driver-protocols.md
           - reference/volumes.md
+          - reference/operations.md
           - reference/databases.md
       - Networking:
           - reference/port-options.md

@@ -237,6 +237,7 @@ class OperationRunner(LeaderRunner[str]):
         journal = _StoredJournal(record, partial(self._update, operation.id), now)
         if (user_key := rules.find_user_key(self._state, record, now())) is None:
             # Any other identity would give the user's arguments more permissions. The health checks report the wait.
+            self._get_log(operation.id).add("paused, because the operation's user has no access: run `swarmctl why`")
             return
         try:
             result = await self._execute(record, user_key, journal)
