@@ -5,6 +5,7 @@ reported.
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import sqlite3
 import subprocess
@@ -202,6 +203,37 @@ def test_test_restore_command_runs_service_on_restored_backup_and_detects_corrup
     assert (manager.swarmctl("service", "ls", "-q"), manager.swarmctl("volume", "ls", "-q")) == known
     assert "bad: " in manager.swarmctl("service", "inspect", "backup-data", "--format", "{{json .Spec.Labels}}")
     assert log_of(worker) == log, "the restore test must not affect the service"
+
+
+def test_branch_follows_move_and_rollback_is_resolved_by_printed_commands(
+    swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path
+) -> None:
+    manager, worker = swarm
+    mount = ("--mount", "type=volume,source=notes,target=/data", "--driver", "process")
+    manager.swarmctl("service", "create", "--name", "notes", *mount, "--", "sleep", "9999")
+    source, target = (each.state_dir / "worker/volumes/notes" for each in (manager, worker))
+    source, target, node = (source, target, "n2") if source.exists() else (target, source, "n1")
+    (source / "rows").write_text("old")
+    manager.swarmctl("volume", "backup", "notes", "--to", f"n1:{tmp_path}/backups")
+    shutil.copytree(source, tmp_path / "disk")
+    manager.swarmctl("volume", "mv", "notes", node)
+    (target / "rows").write_text("new")
+    manager.swarmctl("volume", "backup", "notes")
+    assert "another branch" not in manager.swarmctl("why")
+
+    shutil.copytree(tmp_path / "disk", target, dirs_exist_ok=True)
+    manager.swarmctl("volume", "backup", "notes")
+    commands = re.findall(r"`swarmctl (volume \w+ notes --[^`]*)`", manager.swarmctl("why"))
+    recover, keep = map(shlex.split, commands)
+    assert manager.swarmctl("volume", "restore", "notes", "--as", "unclear", code=1).count("--at ") == 2
+    assert manager.swarmctl("volume", "test-restore", "notes", code=1).count("--at ") == 2
+    manager.swarmctl(*recover)
+    assert [x.read_text() for each in swarm for x in each.state_dir.glob(f"worker/volumes/{recover[-1]}/rows")] == [
+        "new"
+    ]
+    manager.swarmctl(*keep)
+    assert not re.search("another branch|restore test of notes", manager.swarmctl("why"))
+    manager.swarmctl("service", "rm", "notes", "restore-unclear")
 
 
 def test_invalid_backup_options_are_rejected_without_changes(swarm: tuple[SwarmNode, SwarmNode]) -> None:

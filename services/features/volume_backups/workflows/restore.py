@@ -218,10 +218,6 @@ async def watch_restore(
             if not has_reported and (has_reported := context.clock.monotonic() > overdue_at):
                 context.output.print_to_stderr(f"{key.name} is restored, and is pinned as soon as its nodes respond")
             await asyncio.sleep(CHECK_INTERVAL_S)
-    except AmbiguousSelection:
-        with suppress(NotFound):
-            await client.services.remove(job.id)
-        raise
     except (NotFound, FailedPrecondition) as error:
         if any(each.id == job.id for each in await client.services.list()) or isinstance(error, _WrongSnapshot):
             raise

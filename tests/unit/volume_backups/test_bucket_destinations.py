@@ -1,0 +1,45 @@
+"""Whether ``s3://NAME/PATH`` names a host or a bucket. Neither restic nor a DNS query runs."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+
+from swarmbus.features.volume_backups.programs import restic
+from swarmbus.kit.model.storage.volume_copies import CACHE
+
+AWS = {"AWS_ACCESS_KEY_ID": "AKIAEXAMPLE"}
+
+
+def open_repository(cache: Path, where: str, variables: dict[str, str], *, is_host: bool) -> str:
+    """Return the repository that restic is given."""
+    with (
+        patch.object(socket, "getaddrinfo", side_effect=None if is_host else socket.gaierror),
+        patch.object(restic, "ResticProcess", return_value=Mock(code=0, output=["[]"], errors=[])) as process,
+    ):
+        restic.ResticRepository("data", where, None, {**variables, CACHE: str(cache)}).open()
+    return process.call_args.args[1]["RESTIC_REPOSITORY"]
+
+
+@pytest.mark.parametrize(
+    ("where", "variables", "is_host", "expected"),
+    [
+        ("s3://shop/a/", AWS, False, "https://s3.amazonaws.com/shop/a"),
+        ("s3://shop/a", {"AWS_DEFAULT_REGION": "eu-west-1"}, False, "https://s3.amazonaws.com/shop/a"),
+        ("s3://shop/a", {"AWS_ENDPOINT_URL": "http://nas:9000/"}, False, "http://nas:9000/shop/a"),
+        ("s3://minio/shop", AWS, True, "https://minio/shop"),
+        ("s3://minio/shop", {"AWS_ACCESS_KEY_ID": "admin", "AWS_DEFAULT_REGION": "a"}, False, "https://minio/shop"),
+        ("s3://minio/shop", {}, False, "https://minio/shop"),
+        ("s3://host:9000/shop", AWS, False, "https://host:9000/shop"),
+        ("s3://s3.example.org/shop", AWS, False, "https://s3.example.org/shop"),
+        ("s3:https://minio/shop", AWS, False, "https://minio/shop"),
+    ],
+)
+def test_s3_destination_keeps_its_meaning_when_dns_changes(
+    tmp_path: Path, where: str, variables: dict[str, str], is_host: bool, expected: str
+) -> None:
+    assert open_repository(tmp_path, where, variables, is_host=is_host) == f"s3:{expected}/data"
+    assert open_repository(tmp_path, where, variables, is_host=not is_host) == f"s3:{expected}/data"
