@@ -121,8 +121,9 @@ class Program(StrEnum):
     """In the server's task: fills an empty PostgreSQL database, and prints an ``ImportResult`` as JSON.
 
     Standard input has either a ``postgres://`` URL, or the output of pg_dump (plain, custom, or tar, and optionally
-    gzipped). The next argument is an optional locale, such as ``en-US`` or ``C``, that replaces the source's. Progress
-    goes to standard error. After a failure, the database is still empty.
+    gzipped). The next argument is an optional locale, such as ``en-US`` or ``C``, that replaces the source's unless it
+    is empty. ``ImportOptions`` can follow as JSON. Progress goes to standard error. After a failure, the database is
+    still empty.
     """
     SWITCH_OVER = "switch-over"
     """In the primary's task: hands over to the slot in the next argument, or to any standby, and prints that slot.
@@ -196,6 +197,17 @@ class DumpFormat(StrEnum):
     CUSTOM = "custom"
     """The default: a compressed archive for pg_restore."""
     PLAIN = "plain"
+
+
+class ImportOptions(Value, frozen=True, kw_only=True):
+    """The flags of ``db import``. A name has no quotes, and one without a schema refers to ``public``."""
+
+    app_roles: tuple[str, ...] = ()
+    """The source's roles whose privileges the application had. Empty to infer them."""
+    excluded_schemas: tuple[str, ...] = ()
+    excluded_tables: tuple[str, ...] = ()
+    excluded_extensions: tuple[str, ...] = ()
+    excluded_objects: tuple[str, ...] = ()
 
 
 class ImportedTable(Value, frozen=True, kw_only=True):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import gzip
+import shlex
 from collections.abc import Iterator
 from urllib.parse import quote
 
 import msgspec
 import pytest
 
-from swarmbus.features.databases.task_contract import ImportResult
+from swarmbus.features.databases.task_contract import ImportOptions, ImportResult
 from tests.support.components.database_server import APP_PASSWORD, PROGRAM, DatabaseServer, kill_process_tree
 from tests.support.waiting import wait_until
 
@@ -66,8 +67,8 @@ def get_url(server: DatabaseServer, password: str = APP_PASSWORD) -> bytes:
     return f"postgres://app:{quote(password, safe='')}@127.0.0.1:{server.port}/app?sslmode=prefer\n".encode()
 
 
-def dump(server: DatabaseServer, options: str) -> bytes:
-    pg_dump = f'"$SWARMBUS_RUNTIME_DATABASE/bin/pg_dump" -h /proc/self/cwd -p $PORT -U app {options} app'
+def dump(server: DatabaseServer, options: str, database: str = "app") -> bytes:
+    pg_dump = f'"$SWARMBUS_RUNTIME_DATABASE/bin/pg_dump" -h /proc/self/cwd -p $PORT -U app {options} {database}'
     result = server.run("sh", "-c", f"cd database-run && {pg_dump}")
     assert result.returncode == 0, result.stderr
     return result.stdout
@@ -94,9 +95,13 @@ def shared_target() -> Iterator[DatabaseServer]:
 
 @pytest.fixture
 def target(shared_target: DatabaseServer) -> DatabaseServer:
+    return clear(shared_target)
+
+
+def clear(server: DatabaseServer) -> DatabaseServer:
     recreate = "drop database app with (force); create database app owner app template template0"
-    shared_target.query_as_superuser(recreate, "postgres")
-    return shared_target
+    server.query_as_superuser(recreate, "postgres")
+    return server
 
 
 @pytest.mark.parametrize(
@@ -186,10 +191,18 @@ def test_import_rejects_truncated_archive_and_wrong_password(source: DatabaseSer
 @pytest.mark.parametrize("interference", ["kill", "write"])
 def test_interrupted_import_changes_nothing(target: DatabaseServer, interference: str) -> None:
     rows = "1\n" * 300_000
-    data = as_dump(f"CREATE TABLE public.t (a int);\nCOPY public.t (a) FROM stdin;\n{rows}\\.")
-    with target.spawn(*PROGRAM, "import") as importer:
-        importer.stdin.write(data[:-1000])
-        importer.stdin.flush()
+    # The last row waits for as long as the blocker's session exists.
+    wait = """CREATE FUNCTION public.wait() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+        WHILE EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory') LOOP PERFORM pg_sleep(0.05); END LOOP;
+        RETURN true; END $$;"""
+    table = "CREATE TABLE public.t (a int CHECK (a = 1 OR public.wait()));"
+    data = as_dump(f"{wait}\n{table}\nCOPY public.t (a) FROM stdin;\n{rows[2:]}2\n\\.")
+    with target.spawn(*PROGRAM, "import") as importer, target.spawn(*PROGRAM, "sql", "-Atq") as blocker:
+        blocker.stdin.write(b"select pg_try_advisory_lock(1);\n")
+        blocker.stdin.flush()
+        assert blocker.stdout.readline() == b"t\n"
+        importer.stdin.write(data)
+        importer.stdin.close()
         wait_until(lambda: target.query("select count(*) from pg_stat_progress_copy") == "1", "the import's COPY", 60)
         assert "another import" in target.fail_program("import", stdin=data)[1]
         if interference == "kill":
@@ -197,7 +210,8 @@ def test_interrupted_import_changes_nothing(target: DatabaseServer, interference
             assert target.query("select to_regclass('t') is null") == "t"
         else:
             target.query("create table mine as select 7 n")
-            assert b"is not empty (it has table public.mine)" in importer.communicate(data[-1000:])[1]
+            blocker.communicate()
+            assert b"is not empty (it has table public.mine)" in importer.stderr.read()
             assert target.query("select n from mine; drop table mine") == "7"
     assert import_into(target, data).tables[0].rows == 300_000
 
@@ -220,3 +234,155 @@ def test_export_fails_when_dump_is_incomplete(target: DatabaseServer) -> None:
     target.query_as_superuser("create table unreadable as select 1")
     assert "is incomplete: pg_dump failed" in target.fail_program("export")[1]
     assert "must be custom or plain" in target.fail_program("export", "tar")[1]
+
+
+# -- roles, settings, and providers
+
+TENANTS = """
+create role owner login password 'pw'; create role web login; create role analyst login; create role staff role web;
+create database tenants owner owner;
+alter role web set search_path = billing, public; alter role web set statement_timeout = '30s';
+alter role owner in database tenants set search_path = billing;
+alter database tenants set timezone = 'Europe/Berlin'; alter database tenants set app.tenant = 3;
+\\c tenants
+create schema _heroku; create table _heroku.state (id serial);
+create function _heroku.create_ext() returns event_trigger language plpgsql as 'begin end';
+create event trigger log_create_ext on ddl_command_end execute function _heroku.create_ext();
+create role rdsadmin; grant all on schema public to rdsadmin; grant execute on function pg_read_file(text) to owner;
+set role owner;
+create schema billing;
+create table billing.invoices (id serial primary key, tenant int);
+insert into billing.invoices (tenant) select n % 10 from generate_series(1, 100) n;
+alter table billing.invoices enable row level security;
+create policy own on billing.invoices to staff using (tenant = current_setting('app.tenant')::int);
+create policy everything on billing.invoices to analyst, postgres using (true);
+create view billing.report as select * from billing.invoices;
+create function billing.total() returns bigint security definer return (select count(*) from billing.invoices);
+create unlogged table cache ();
+grant usage on schema billing to staff, analyst; grant select on billing.invoices to analyst;
+grant all on all tables in schema billing to web; grant all on all sequences in schema billing to web;
+alter default privileges in schema billing grant select on tables to web;
+reset role;
+alter database tenants set default_transaction_read_only = on;
+"""
+VISIBLE = "select (select count(*) from billing.invoices), (select count(*) from billing.report), billing.total()"
+SETTINGS = "show search_path; show statement_timeout; show timezone; show default_transaction_read_only"
+OBSTACLES = """
+create database obstacles owner owner;
+\\c obstacles
+create extension postgres_fdw; create server other foreign data wrapper postgres_fdw;
+create foreign table remote (a int) server other; create view over_remote as select * from remote;
+create table hidden (id int generated always as identity primary key); comment on column hidden.id is 'x';
+grant references on hidden to owner;
+create function quiet() returns trigger language plpgsql set log_min_messages = fatal as 'begin return new; end';
+set role owner;
+create table kept (id int references hidden); insert into kept values (null);
+create trigger quiet before insert on kept for each row execute function quiet();
+create table "Old logs" (id serial primary key) partition by range (id);
+create table logs_rest partition of "Old logs" default; insert into "Old logs" default values;
+create table parts (n int primary key) partition by list (n);
+create table part_1 partition of parts for values in (1); create table part_2 partition of parts default;
+insert into parts values (1), (2), (3);
+create schema scratch create table t (a serial);
+reset role;
+"""
+SUPABASE = """
+create role supabase_admin superuser; create role supabase_auth_admin login;
+create role anon; create role authenticated; create role service_role bypassrls;
+create database supabase;
+\\c supabase
+create schema extensions; create extension pgcrypto schema extensions;
+create schema realtime authorization supabase_admin;
+create function realtime.list_changes() returns int set log_min_messages = fatal return 1;
+create schema auth authorization supabase_auth_admin create table users (id int primary key);
+create function auth.uid() returns int stable return current_setting('request.jwt.claim.sub')::int;
+create table todos (author int references auth.users);
+insert into auth.users values (1), (2); insert into todos values (1), (2);
+alter table auth.users enable row level security; alter table todos enable row level security;
+create policy "Access TO own rows" on todos for select to authenticated using (author = auth.uid());
+grant all on todos to anon, authenticated, service_role;
+alter default privileges for role supabase_admin in schema public grant all on tables to postgres, anon;
+create publication supabase_realtime;
+"""
+
+
+@pytest.fixture(scope="module")
+def hosted(source: DatabaseServer) -> DatabaseServer:
+    with (source.data / "pg_hba.conf").open("a") as rules:
+        rules.write("host all owner 127.0.0.1/32 scram-sha-256\n")
+    source.query_as_superuser(f"select pg_reload_conf(); {TENANTS}{OBSTACLES}{SUPABASE}", "postgres")
+    return source
+
+
+def read_hosted(server: DatabaseServer, database: str, options: str) -> bytes:
+    if options == "url":
+        return f"postgresql://owner:pw@127.0.0.1:{server.port}/{database}?schema=public&connection_limit=1".encode()
+    return dump(server, f"-U postgres {options}", database)
+
+
+def encode_options(**options: list[str]) -> tuple[str, str]:
+    return "", msgspec.json.encode(ImportOptions(**options)).decode()
+
+
+def test_import_keeps_row_security_and_settings_through_exports(hosted: DatabaseServer, target: DatabaseServer) -> None:
+    data = read_hosted(hosted, "tenants", "url")
+    for dump_format in ("custom", "plain", ""):
+        result = import_into(target, data)
+        assert {each.name: each.rows for each in result.tables} == {"billing.invoices": 100, "public.cache": 0}
+        assert all(each in str(result.warnings) for each in ("SET ROLE owner", "public.cache"))
+        assert target.query(VISIBLE) == "10|100|100"
+        assert target.query(SETTINGS).splitlines() == ["billing, public", "30s", "Europe/Berlin", "off"]
+        if dump_format:
+            data = target.run_program("export", dump_format)
+            clear(target)
+    assert target.query("insert into invoices (tenant) values (3) returning id") == "101"
+    assert target.query("set role owner; create table added as select 1; reset role; table added") == "1"
+    reachable = "select rolname from pg_roles where pg_has_role(oid, 'member') and (rolsuper or rolcanlogin)"
+    assert target.query(reachable) == "app"
+    assert b"permission denied" in target.connect("set role owner; select pg_read_file('PG_VERSION')").stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "roles", "visible", "warning"),
+    [
+        ("-Fc", ["web", "staff"], "10|100|100", "row security applies to it on billing.invoices"),
+        ("-Fc", ["owner"], "100|100|100", "app bypasses row security on billing.invoices"),
+        ("--create --no-owner --no-acl", ["staff"], "10|10|10", "row security is forced on billing.invoices"),
+    ],
+)
+def test_import_of_dump_with_row_security_follows_app_role(
+    hosted: DatabaseServer, target: DatabaseServer, options: str, roles: list[str], visible: str, warning: str
+) -> None:
+    data = read_hosted(hosted, "tenants", options)
+    assert f"--app-role={roles[0]}" in target.fail_program("import", stdin=data)[1]
+    assert target.query("select to_regrole('staff') is null") == "t"
+    assert warning in str(import_into(target, data, *encode_options(app_roles=roles)).warnings)
+    assert target.query(VISIBLE) == visible
+
+
+@pytest.mark.parametrize("options", ["url", ""])
+def test_import_lists_all_obstacles_with_flags_that_resolve_them(
+    hosted: DatabaseServer, target: DatabaseServer, options: str
+) -> None:
+    data = read_hosted(hosted, "obstacles", options)
+    flags = {"excluded_schemas": ["scratch"], "excluded_tables": ["Old logs", "public.part_1"]}
+    if options != "url":
+        flags["excluded_tables"].append("hidden")
+    errors = target.run(*PROGRAM, "import", *encode_options(**flags), stdin=data).stderr.decode()
+    assert "loading" not in errors
+    for flag in shlex.split(errors.partition("to import the rest, add ")[2]):
+        noun, _, name = flag.removeprefix("--exclude-").partition("=")
+        flags.setdefault(f"excluded_{noun}s", []).append(name)
+    assert "TRIGGER public.kept quiet" in flags.get("excluded_objects", ()), errors
+    result = import_into(target, data, *encode_options(**flags))
+    assert {each.name: each.rows for each in result.tables} == {"public.kept": 1, "public.parts": 2}
+    assert "excluded extension postgres_fdw" in str(result.warnings)
+
+
+def test_import_from_supabase_keeps_its_roles(hosted: DatabaseServer, target: DatabaseServer) -> None:
+    vault = "CREATE EXTENSION IF NOT EXISTS supabase_vault WITH SCHEMA vault;\nCOPY vault.secrets (id) FROM stdin;\n\\."
+    result = import_into(target, as_dump(vault) + read_hosted(hosted, "supabase", ""))
+    assert "omitted the provider's extension supabase_vault, schema realtime, schema vault" in result.warnings
+    assert target.query("select count(*), length(gen_random_bytes(4)) from auth.users") == "2|4"
+    counts = "".join(f"set role {x}; select count(*) from todos;" for x in ("anon", "authenticated", "service_role"))
+    assert target.query(f"set request.jwt.claim.sub = 1; {counts}").split() == ["0", "1", "2"]

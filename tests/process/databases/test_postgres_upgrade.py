@@ -118,9 +118,12 @@ def test_upgrade_preserves_application_code_without_running_it_as_superuser(
         assert result.returncode == 0, result.stderr
         return [line for line in result.stdout.splitlines() if not line.startswith(b"--")]
 
+    old.query_as_superuser("create role imported; grant imported to app with inherit false")
+    old.query_as_superuser("alter procedure add_row owner to imported")
     before = dump_schema(old)
     old.stop()
     assert dump_schema(new.start(ORIGIN)) == before
+    assert new.query("select pg_has_role('imported', 'usage'), pg_has_role('imported', 'set')") == "f|t"
     assert new.query("call add_row(); select count_t, sum(b) from v, t group by 1") == "4|19"
     assert new.query("select * from parts where greatest(inlined(n), guard()) = 2") == "1"
     assert new.query("set enable_seqscan = off; select a from t where a > standard() and a + guard() = 3") == "2"

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.databases.core.dump_script import DumpScript, Kind, classify_statement, summarize_statement
+from swarmbus.features.databases.core.dump_script import (
+    DumpScript,
+    Kind,
+    classify_statement,
+    replace_roles,
+    summarize_statement,
+)
 from swarmbus.features.databases.core.import_source import compare_row_counts, find_sort_order, parse_source_url
 from swarmbus.kit.errors import DataLoss, InvalidArgument
 
@@ -54,10 +60,10 @@ def test_truncated_script_is_rejected(text: bytes) -> None:
 @pytest.mark.parametrize(
     ("statement", "kind"),
     [
-        (b'ALTER TABLE public.t OWNER TO "some one";', Kind.IGNORED),
+        (b'ALTER TABLE public.t OWNER TO "some one";', Kind.OWNER),
         (b"ALTER TABLE t ALTER a SET DEFAULT 'x OWNER TO y';", Kind.OTHER),
         (b"ALTER TABLE t ALTER a SET DEFAULT 'x OWNER TO y'::text;", Kind.OTHER),
-        (b"ALTER DATABASE shop SET default_transaction_read_only TO 'on';", Kind.OMITTED),
+        (b"ALTER DATABASE shop SET default_transaction_read_only TO 'on';", Kind.DATABASE_SETTING),
         (b"ALTER DATABASE \"my shop\" SET search_path TO 'a';", Kind.DATABASE_SETTING),
         (b"ALTER DATABASE shop CONNECTION LIMIT = 0;", Kind.IGNORED),
         (b'CREATE EXTENSION IF NOT EXISTS "uuid-ossp" WITH SCHEMA public;', Kind.CREATE_EXTENSION),
@@ -99,8 +105,8 @@ def test_source_url_is_rejected_without_quoting_it(rest: str) -> None:
 @pytest.mark.parametrize(
     ("options", "locale"),
     [
-        ("LOCALE_PROVIDER = libc LOCALE = 'en_US.UTF-8'", "en-US"),
-        ("LC_COLLATE = 'de_DE@euro' LC_CTYPE = 'C'", "de-DE"),
+        ("LOCALE_PROVIDER = libc LOCALE = 'en_US.UTF-8'", "en-US-u-ka-shifted"),
+        ("LC_COLLATE = 'de_DE@euro' LC_CTYPE = 'C'", "de-DE-u-ka-shifted"),
         ("LC_COLLATE = 'C' LC_CTYPE = 'en_US.utf8'", ""),
         ("LOCALE = 'C.UTF-8'", ""),
         ("LOCALE_PROVIDER = builtin LOCALE = 'en_US.UTF-8' BUILTIN_LOCALE = 'C.UTF-8'", ""),
@@ -115,3 +121,26 @@ def test_sort_order_follows_source(options: str, locale: str) -> None:
 def test_different_tables_or_counts_are_data_loss(copy: dict[tuple[str, str], int]) -> None:
     with pytest.raises(DataLoss):
         compare_row_counts({("s", "t"): 0}, copy)
+
+
+def test_source_url_accepts_parameters_of_prisma() -> None:
+    variables = parse_source_url("postgres://h/db?schema=a&pgbouncer=true&sslaccept=strict&sslmode=require")
+    assert variables == parse_source_url("postgres://h/db?sslmode=verify-full")
+
+
+def test_sort_order_ignores_locale_that_source_ignores() -> None:
+    assert not find_sort_order("CREATE DATABASE d WITH LOCALE = 'en_US.utf8';", sorts_by_code_point=True).icu_locale
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        (b'ALTER TABLE s."a OWNER TO b" OWNER TO c;', b'ALTER TABLE s."a OWNER TO b" OWNER TO "app";'),
+        (b'GRANT ALL ON SCHEMA "x TO y" TO "a, ""b";', b'GRANT ALL ON SCHEMA "x TO y" TO "app", "a, ""b";'),
+        (b"REVOKE ALL ON SCHEMA s FROM PUBLIC;", b"REVOKE ALL ON SCHEMA s FROM PUBLIC;"),
+        (b"CREATE POLICY p ON t AS RESTRICTIVE TO a, b;", b'CREATE POLICY p ON t AS RESTRICTIVE TO "app", "a", "b";'),
+        (b"CREATE POLICY p ON t USING (a SIMILAR TO b);", b"CREATE POLICY p ON t USING (a SIMILAR TO b);"),
+    ],
+)
+def test_only_roles_of_statement_are_replaced(statement: bytes, expected: bytes) -> None:
+    assert replace_roles(statement, lambda role: ("app", role)) == expected

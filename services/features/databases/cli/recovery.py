@@ -17,7 +17,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
 from swarmbus.features.databases.records import Engine, RemoteBackup
-from swarmbus.features.databases.task_contract import DumpFormat
+from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
@@ -259,6 +259,14 @@ def _add_import_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--locale", metavar="LOCALE", help="locale that sorts text, such as en-US or C (default: the source's)"
     )
+    for flag, metavar, text in (
+        ("--app-role", "ROLE", "role that the application logs in as at the source; repeat it for that role's groups"),
+        ("--exclude-schema", "SCHEMA", "schema to leave out"),
+        ("--exclude-table", "[SCHEMA.]TABLE", "table or view to leave out"),
+        ("--exclude-extension", "EXTENSION", "extension to leave out"),
+        ("--exclude-object", "OBJECT", "other object to leave out, as a failed import names it"),
+    ):
+        add_repeatable_flag(parser, flag, metavar=metavar, help=text)
 
 
 async def _import(context: Context, flags: argparse.Namespace) -> None:
@@ -275,7 +283,14 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_to_stderr(
         "warning: writes to the source are not imported once its dump has started, so stop its writers first"
     )
-    result = await import_database(context, flags.name, source, locale=flags.locale or "")
+    options = ImportOptions(
+        app_roles=tuple(flags.app_role),
+        excluded_schemas=tuple(flags.exclude_schema),
+        excluded_tables=tuple(flags.exclude_table),
+        excluded_extensions=tuple(flags.exclude_extension),
+        excluded_objects=tuple(flags.exclude_object),
+    )
+    result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
     context.output.print_warnings(result.warnings)
     if not result.tables:
         error = FailedPrecondition(f"the source has no tables, so {flags.name} has none either")

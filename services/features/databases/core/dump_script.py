@@ -7,14 +7,16 @@ runs at all, so a script that is split incorrectly can only fail.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes
 
 from swarmbus.kit.errors import InvalidArgument
 
 HEADER: Final = re.compile(rb"^-- PostgreSQL database (cluster )?dump\r?$", re.MULTILINE)
 _TRAILER: Final = b"-- PostgreSQL database dump complete"
+_EMBEDDED: Final = b"-- For swarmctl db import: "
 _COPY_ENDS: Final = (b"\\.\n", b"\\.\r\n")
 _STATEMENT_BYTES_MAX: Final = 1 << 30
 """PostgreSQL's own limit."""
@@ -25,18 +27,60 @@ _ESCAPED_TEXT_END: Final = re.compile(rb"(?:[^'\\]|\\.|'')*+'", re.DOTALL)
 _NAME: Final = rb'(?:"(?:[^"]|"")+"|[^\s".;(]+)'
 _ROWS: Final = re.compile(rb"(?:COPY|INSERT INTO) (%b(?:\.%b)?)" % (_NAME, _NAME))
 _EXTENSION: Final = re.compile(rb"CREATE EXTENSION (?:IF NOT EXISTS )?(%b)(?: WITH SCHEMA (%b))?;" % (_NAME, _NAME))
-_DATABASE_SETTING: Final = re.compile(rb"ALTER DATABASE %b (SET .*)" % _NAME, re.DOTALL)
+_SETTING: Final = re.compile(
+    rb'ALTER (?:ROLE (%b) IN )?DATABASE %b SET "?([^\s"]+)"? (?:TO|=) (.*);' % (_NAME, _NAME), re.DOTALL
+)
+_ENTRY: Final = re.compile(
+    rb"-- (?:Data for |Statistics for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: ?(.*?)(?:; Tablespace:.*)?"
+)
+_ONE_NAME: Final = re.compile(rb'"(?:[^"]|"")+"|[^\s".;(,]+')
+_PARTS: Final = {b"name": _NAME, b"role": b"(?:%b)" % _ONE_NAME.pattern, b"words": rb"""(?:"[^"]*"|[^'"])*?"""}
+_TABLE: Final = re.compile(
+    rb"(?:COPY|INSERT INTO|(?:CREATE|ALTER|REFRESH) (?:OR REPLACE |UNLOGGED |FOREIGN |MATERIALIZED )?(?:TABLE|VIEW)"
+    rb"|CREATE (?:UNIQUE |CONSTRAINT )?(?:INDEX|TRIGGER|POLICY) %(words)b ON|CREATE RULE %(words)b TO"
+    rb"|CREATE STATISTICS %(words)b FROM|ALTER SEQUENCE %(words)b OWNED BY|CREATE (?:UNLOGGED )?SEQUENCE)"
+    rb" (?:ONLY )?(%(name)b)\.(%(name)b)(?: ATTACH PARTITION (%(name)b)\.(%(name)b))?" % _PARTS
+)
+_ROLE_CLAUSES: Final = re.compile(
+    rb"ALTER %(words)b OWNER TO (?P<owner>%(role)b);\Z"
+    rb"|(?:(?:ALTER DEFAULT PRIVILEGES FOR ROLE (?P<creator>%(role)b)|GRANT|REVOKE) %(words)b (?:TO|FROM)"
+    rb"|CREATE POLICY %(name)b ON %(name)b(?:\.%(name)b)?(?: AS \w+)?(?: FOR \w+)? TO)"
+    rb" (?P<grantees>%(role)b(?:, %(role)b)*)" % _PARTS
+)
+
+TableName = tuple[str, str]
+"""A schema and a table."""
+
+
+class Entry(NamedTuple):
+    """The object that a statement belongs to, from the comment that pg_dump writes before it. A field can be empty."""
+
+    name: str = ""
+    type: str = ""
+    schema: str = ""
+    owner: str = ""
+
+
+class Setting(NamedTuple):
+    role: str
+    """Empty for all roles."""
+    name: str
+    value: str
+    is_sql: bool = False
+    """Whether the value is written as in a SET statement, and not as SHOW prints it."""
 
 
 class Kind(Enum):
     OTHER = auto()
     IGNORED = auto()
-    """Refers to the source's roles, tablespaces, or name, or is an instruction for psql that has no purpose here."""
+    """Refers to the source's tablespaces or name, or is an instruction for psql that has no purpose here."""
     OMITTED = auto()
     """Needs privileges that the application doesn't have. The user gets a warning."""
     SESSION_SETTING = auto()
     CREATE_DATABASE = auto()
     DATABASE_SETTING = auto()
+    OWNER = auto()
+    PRIVILEGE = auto()
     CREATE_EXTENSION = auto()
     COPY = auto()
     INSERT = auto()
@@ -50,21 +94,27 @@ _KINDS: Final = tuple(
         (rb"COPY .* FROM stdin;\Z", Kind.COPY),
         (rb"\\(restrict|unrestrict|connect|encoding) ", Kind.IGNORED),
         (rb"\\", Kind.META_COMMAND),
-        (rb"(GRANT|REVOKE|ALTER DEFAULT PRIVILEGES|(RE)?SET SESSION AUTHORIZATION|DROP DATABASE)\b", Kind.IGNORED),
-        (rb"""ALTER (?:"[^"]*"|[^'"])*? OWNER TO %b;\Z""" % _NAME, Kind.IGNORED),
+        (rb"((GRANT|REVOKE) [A-Z, ]+ ON DATABASE|(RE)?SET SESSION AUTHORIZATION|DROP DATABASE)\b", Kind.IGNORED),
+        (rb"(GRANT|REVOKE|ALTER DEFAULT PRIVILEGES) ", Kind.PRIVILEGE),
+        (rb'ALTER (LARGE OBJECT \d+|SCHEMA "?public"?) OWNER TO ', Kind.IGNORED),
+        (_SETTING.pattern, Kind.DATABASE_SETTING),
         (rb'SET (default_tablespace|transaction_timeout) |CREATE SCHEMA "?public"?;', Kind.IGNORED),
         (rb"COMMENT ON (EXTENSION|DATABASE|EVENT TRIGGER|PUBLICATION|SUBSCRIPTION) ", Kind.IGNORED),
         (rb"ALTER (EVENT TRIGGER|PUBLICATION|SUBSCRIPTION) ", Kind.IGNORED),
         (rb"CREATE (EVENT TRIGGER|PUBLICATION|SUBSCRIPTION) |SECURITY LABEL |ALTER ROLE ", Kind.OMITTED),
-        # Users make the source read-only to stop its writers during the import.
-        (rb'ALTER DATABASE %b SET "?(default_transaction_read_only|role)"? ' % _NAME, Kind.OMITTED),
-        (_DATABASE_SETTING.pattern, Kind.DATABASE_SETTING),
         (rb"ALTER DATABASE ", Kind.IGNORED),
+        (rb"ALTER %(words)b OWNER TO %(name)b;\Z" % _PARTS, Kind.OWNER),
         (rb"CREATE DATABASE ", Kind.CREATE_DATABASE),
         (_EXTENSION.pattern, Kind.CREATE_EXTENSION),
         (rb"SET |SELECT pg_catalog\.set_config\(", Kind.SESSION_SETTING),
     )
 )
+
+
+class Statement(NamedTuple):
+    text: bytes
+    kind: Kind
+    entry: Entry
 
 
 class DumpScript:
@@ -74,6 +124,11 @@ class DumpScript:
         self._read_lines = read_lines
         self._lines: list[bytes] = []
         self._next = 0
+        self._entry = Entry()
+
+    def __iter__(self) -> Iterator[Statement]:
+        """Like ``read_statements``, with the kind and the object of each."""
+        return (Statement(text, classify_statement(text), self._entry) for text in self.read_statements())
 
     def read_statements(self) -> Iterator[bytes]:
         """Yield each statement and meta-command. After a COPY, the caller must consume ``read_copy_data``.
@@ -90,6 +145,10 @@ class DumpScript:
                 yield self._read_statement(line)
             elif text == _TRAILER:
                 is_complete = True
+            elif match := _ENTRY.fullmatch(text):
+                self._entry = Entry(*("" if each == b"-" else each.decode(errors="replace") for each in match.groups()))
+            elif text.startswith(_EMBEDDED):
+                yield unquote_to_bytes(text.removeprefix(_EMBEDDED))
         if not is_complete:
             raise _describe_truncation()
 
@@ -105,6 +164,10 @@ class DumpScript:
             self._next = len(self._lines)
             yield batch
         raise _describe_truncation()
+
+    def skip_copy_data(self) -> None:
+        for _ in self.read_copy_data():
+            pass
 
     def _fill(self) -> bool:
         if self._next == len(self._lines):
@@ -184,15 +247,44 @@ def parse_extension(statement: bytes) -> tuple[str, str]:
     """Return the name and the schema of a CREATE EXTENSION."""
     match = _EXTENSION.match(statement)
     assert match is not None, "the statement was classified with this pattern"
-    name, schema = (each.decode(errors="replace") for each in (match[1], match[2] or b"public"))
-    return _unquote(name), _unquote(schema)
+    return _unquote(match[1]), _unquote(match[2] or b"public")
 
 
-def parse_database_setting(statement: bytes) -> bytes:
-    """Return the SET clause of an ALTER DATABASE."""
-    match = _DATABASE_SETTING.match(statement)
+def parse_database_setting(statement: bytes) -> Setting:
+    match = _SETTING.match(statement)
     assert match is not None, "the statement was classified with this pattern"
-    return match[1]
+    return Setting(_unquote(match[1] or b""), _unquote(match[2]), match[3].decode(errors="replace"), is_sql=True)
+
+
+def find_tables(statement: bytes) -> list[TableName]:
+    """Return the table, view, or sequence that a statement defines or fills, and then any partition that it attaches."""
+    names = [_unquote(each) for each in match.groups() if each] if (match := _TABLE.match(statement)) else []
+    return list(zip(names[::2], names[1::2], strict=True))
+
+
+def find_roles(statement: bytes) -> list[str]:
+    """Return the roles that an owner, a privilege, or a policy refers to."""
+    clauses = filter(None, match.groups()) if (match := _ROLE_CLAUSES.match(statement)) else ()
+    return [_unquote(each) for clause in clauses for each in _ONE_NAME.findall(clause) if each != b"PUBLIC"]
+
+
+def replace_roles(statement: bytes, replacements: Callable[[str], Sequence[str]]) -> bytes:
+    """Replace each of those roles. Only the first replacement is used if the syntax allows only one."""
+    if (match := _ROLE_CLAUSES.match(statement)) is None:
+        return statement
+    for group in filter(match.group, ("grantees", "creator", "owner")):
+        roles: list[bytes] = []
+        for role in _ONE_NAME.findall(match[group]):
+            quoted = (b'"%b"' % each.replace('"', '""').encode() for each in replacements(_unquote(role)))
+            roles += [role] if role == b"PUBLIC" else quoted
+        text = b", ".join(dict.fromkeys(roles)) if group == "grantees" else roles[0]
+        statement = statement[: match.start(group)] + text + statement[match.end(group) :]
+    return statement
+
+
+def embed_statement(statement: bytes) -> bytes:
+    """Return a comment that psql ignores, and that an import reads as a statement."""
+    return b"%b%b\n" % (_EMBEDDED, quote(statement, safe=" '\"=,;/$").encode())
 
 
 def summarize_statement(statement: bytes) -> str:
@@ -201,7 +293,8 @@ def summarize_statement(statement: bytes) -> str:
     return "".join(filter(str.isprintable, start)).rstrip("; (")
 
 
-def _unquote(name: str) -> str:
+def _unquote(written: bytes) -> str:
+    name = written.decode(errors="replace")
     return name[1:-1].replace('""', '"') if name.startswith('"') else name
 
 

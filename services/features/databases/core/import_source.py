@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from swarmbus.features.databases.core.dump_script import Setting, TableName
 from swarmbus.features.databases.task_contract import ImportedTable
 from swarmbus.kit.errors import DataLoss, InvalidArgument
 
@@ -23,14 +24,48 @@ _PARAMETERS: Final = {
     "user": "PGUSER",
 }
 """libpq's other parameters name files or sockets in the server's task, such as the superuser's socket."""
+_CLIENT_PARAMETERS: Final = frozenset(
+    {
+        "connection_limit", "max_connection_lifetime", "max_idle_connection_lifetime", "pgbouncer", "pool", "pool_timeout",
+        "schema", "socket_timeout", "sslaccept", "statement_cache_size", "supa", "uselibpqcompat",
+    }
+)  # fmt: skip  # several items per line
+"""The parameters of Prisma and other clients, which don't affect a dump."""
 _HOST: Final = re.compile(r"[A-Za-z0-9_:][A-Za-z0-9_.:-]*")
 _CODE_POINT_LOCALE: Final = re.compile(r"(C|POSIX)(\..*)?")
 _LIBC_LOCALE: Final = re.compile(r"([a-z]{2,3})(?:_([A-Z]{2}))?(?:[.@].*)?")
 _ICU_LOCALE: Final = re.compile(r"[a-z]{2,3}(-[A-Za-z0-9]{1,8})+")
 _DATABASE_OPTION: Final = re.compile(r" ([A-Z_]+) = (?:'((?:[^']|'')*)'|(\w+))")
 
-TableName = tuple[str, str]
-"""A schema and a table."""
+
+class SourceRole(NamedTuple):
+    name: str
+    can_log_in: bool
+    is_superuser: bool
+    bypasses_policies: bool
+    inherits: tuple[str, ...]
+    """The other roles whose privileges it has, directly or not."""
+
+
+class SourceTable(NamedTuple):
+    """A table or a sequence that pg_dump locks or reads."""
+
+    name: TableName
+    root: TableName | None
+    """The table whose row count includes it. None if it has no rows of its own."""
+    is_readable: bool
+    is_in_extension: bool
+
+
+class SourceCatalog(NamedTuple):
+    """The facts about a running source that a dump doesn't have."""
+
+    user: str
+    sorts_by_code_point: bool
+    roles: tuple[SourceRole, ...]
+    tables: tuple[SourceTable, ...]
+    settings: tuple[Setting, ...]
+    """Those that aren't specific to the database. A later one overrides an earlier one."""
 
 
 class SortOrder(NamedTuple):
@@ -66,15 +101,18 @@ def parse_source_url(url: str) -> dict[str, str]:
         "PGDATABASE": unquote(parts.path.removeprefix("/")),
         "PGCONNECT_TIMEOUT": "30",
     }
-    for parameter in filter(None, parts.query.split("&")):
+    parameters = parts.query.split("&")
+    for parameter in filter(None, parameters):
         name, _, value = map(unquote, parameter.partition("="))
         if name in _PARAMETERS:
             variables[_PARAMETERS[name]] = value
         elif (name, value) == ("sslrootcert", "system"):
             variables["PGSSLROOTCERT"] = value
-        else:
+        elif name not in _CLIENT_PARAMETERS:
             supported = ", ".join((*_PARAMETERS, "sslrootcert=system"))
             raise InvalidArgument(f"the source's URL has an unsupported parameter; it can have only {supported}")
+    if "sslaccept=strict" in parameters and variables.get("PGSSLMODE") != "disable":
+        variables["PGSSLMODE"] = "verify-full"
     if variables.get("PGSSLMODE") == "verify-full":
         variables["PGSSLROOTCERT"] = "system"
     if any("\0" in value for value in variables.values()):
@@ -93,10 +131,11 @@ def parse_locale(locale: str) -> SortOrder:
     raise InvalidArgument(f"locale {locale!r} is not supported; set a locale such as en-US or C for the import")
 
 
-def find_sort_order(create_database: str) -> SortOrder:
+def find_sort_order(create_database: str, *, sorts_by_code_point: bool = False) -> SortOrder:
     """Return the order that is closest to that of a CREATE DATABASE statement from pg_dump.
 
     A libc locale becomes an ICU locale, because ICU is part of the runtime, and a node may not have the libc locale.
+    ``sorts_by_code_point`` is for a libc that ignores the locale, as musl does.
     """
     options = {
         name: (quoted or bare).replace("''", "'") for name, quoted, bare in _DATABASE_OPTION.findall(create_database)
@@ -106,7 +145,17 @@ def find_sort_order(create_database: str) -> SortOrder:
     if options.get("LOCALE_PROVIDER") == "icu":
         return SortOrder(options.get("ICU_LOCALE") or options.get("LOCALE", "und"), options.get("ICU_RULES", ""))
     locale = options.get("LC_COLLATE") or options.get("LOCALE")
-    return parse_locale(locale) if locale else UNKNOWN_SORT_ORDER
+    if not locale:
+        return UNKNOWN_SORT_ORDER
+    if sorts_by_code_point or not (language := parse_locale(locale).icu_locale):
+        return SortOrder()
+    # With this option, spaces and punctuation only break ties, as in glibc.
+    closest = f"{language}-u-ka-shifted"
+    return SortOrder(
+        closest,
+        warning=f"text is sorted by the ICU locale {closest} instead of the source's {locale}, so the order of text "
+        "with punctuation or symbols can differ",
+    )
 
 
 def compare_row_counts(source: Mapping[TableName, int], copy: Mapping[TableName, int]) -> tuple[ImportedTable, ...]:

@@ -27,6 +27,7 @@ from swarmbus.features.databases.core.declarations import (
     describe_changes,
     describe_conversion,
 )
+from swarmbus.features.databases.core.inheritance import inherit_settings
 from swarmbus.features.databases.core.placement import list_architectures
 from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine
 from swarmbus.features.databases.runtimes.catalog import StoredLocks
@@ -371,7 +372,7 @@ class _DeploymentPlanner:
                 name = self._name_substitute(source)
                 if name not in self._existing and name not in self._steps:
                     new = await self._define(name, source.engine, source.instance.major_version)
-                    new = replace(new, extensions=source.extensions, memory_bytes=source.memory_bytes)
+                    new = inherit_settings(source, new)
                     self._steps[name] = _Step(None, new)
                 elif name in self._existing:
                     self._adopt(self._existing[name])

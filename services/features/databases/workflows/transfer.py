@@ -14,11 +14,14 @@ from contextlib import aclosing
 from pathlib import PurePosixPath
 from typing import Final
 
+import msgspec
+
 from swarmbus.client.task_exec import ExecSession
+from swarmbus.features.databases.core import inheritance
 from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine
-from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, ImportResult, Program
+from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, ImportOptions, ImportResult, Program
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.messages.exec import RunCommand
@@ -29,6 +32,8 @@ from swarmbus.operations.context import Context
 
 ERROR_BYTES_MAX: Final = 4096
 """How much of the end of a program's error output is shown."""
+_IMPORT_ERROR_BYTES_MAX: Final = 64 << 10
+"""An import's error has a flag for each obstacle."""
 _DUMP_SCRIPT: Final = r"""
 # Arguments: the directory of the server's executable, the user, and the database. Each can be empty.
 PATH="${1:+$1:}$PATH:$(ls -d /usr/lib/postgresql/*/bin /usr/pgsql-*/bin 2>/dev/null | sort -rV | tr '\n' :)/bin"
@@ -55,6 +60,7 @@ async def export_database(
     if dump_format is not None and database.engine is not Engine.POSTGRES:
         raise InvalidArgument.at("--dump-format", "applies only to PostgreSQL", dump_format)
     task = await lifecycle.find_server_task(context, database)
+    context.output.print_warnings(list(inheritance.describe_dump(database)))
     command = (*PROGRAM, Program.EXPORT.value, *([dump_format.value] if dump_format else []))
     async with aclosing(_stream_output(context, task.id, command, f"export {name}")) as chunks:
         async for chunk in chunks:
@@ -90,6 +96,7 @@ async def dump_service(
     if (managed := read_database(service)) is not None:
         if managed.engine is not Engine.POSTGRES or user or database:
             raise InvalidArgument.at("--from-service", "must be PostgreSQL, without another user or database", ref)
+        context.output.print_warnings(list(inheritance.describe_dump(managed)))
         command = (*PROGRAM, Program.EXPORT.value)
     async with aclosing(_stream_output(context, running[0].id, command, f"dump {service.name}")) as chunks:
         async for chunk in chunks:
@@ -97,7 +104,12 @@ async def dump_service(
 
 
 async def import_database(
-    context: Context, name: str, source: AsyncGenerator[bytes, None], *, locale: str = ""
+    context: Context,
+    name: str,
+    source: AsyncGenerator[bytes, None],
+    *,
+    locale: str = "",
+    options: ImportOptions | None = None,
 ) -> ImportResult:
     """Fill an empty database from a dump or a URL, and return the row counts, which are the same as in the source."""
     async with aclosing(source):
@@ -111,15 +123,28 @@ async def import_database(
         context.output.on_interrupt = (
             f"{name} is either empty or has the whole import: check it with `swarmctl db connect`"
         )
-        result = await _run_importer(context, database, task.id, first, source, locale)
+        if database.locale and not locale:
+            locale = database.locale
+            context.output.print_warnings(
+                [f"text is sorted by {locale}, the locale of {name}, and not by the source's"]
+            )
+        arguments = [locale] if locale else []
+        if options not in {None, ImportOptions()}:  # The importer of 0.4.0 rejects this argument.
+            arguments = [locale, msgspec.json.encode(options).decode()]
+        result = await _run_importer(context, database, task.id, first, source, arguments)
     context.output.on_interrupt = ""
     return result
 
 
 async def _run_importer(
-    context: Context, database: Database, task_id: TaskId, first: bytes, rest: AsyncGenerator[bytes, None], locale: str
+    context: Context,
+    database: Database,
+    task_id: TaskId,
+    first: bytes,
+    rest: AsyncGenerator[bytes, None],
+    arguments: Sequence[str],
 ) -> ImportResult:
-    act = RunCommand(argv=(*PROGRAM, Program.IMPORT.value, *([locale] if locale else [])), input=True)
+    act = RunCommand(argv=(*PROGRAM, Program.IMPORT.value, *arguments), input=True)
     async with context.client.exec.open(task_id, act) as session, TaskOwner("import") as owner:
         reading = owner.spawn("output", _read_importer(context, session))
         feeding = owner.spawn("input", _feed(session, first, rest))
@@ -157,10 +182,10 @@ async def _read_importer(context: Context, session: ExecSession) -> tuple[bytes,
             if chunk.stream is LogStream.STDOUT:
                 output += chunk.data
                 continue
-            *lines, partial = (partial[-ERROR_BYTES_MAX:] + chunk.data).split(b"\n")
+            *lines, partial = (partial[-_IMPORT_ERROR_BYTES_MAX:] + chunk.data).split(b"\n")
             for line in (each.decode(errors="replace") for each in lines):
                 if error or line.startswith("error: "):
-                    error = f"{error} {line.removeprefix('error: ').strip()}"[:ERROR_BYTES_MAX]
+                    error = f"{error} {line.removeprefix('error: ').strip()}"[:_IMPORT_ERROR_BYTES_MAX]
                 else:
                     context.output.print_to_stderr(line)
     except SwarmError as failure:
@@ -181,3 +206,5 @@ async def _stream_output(
     if session.exit_code != 0:
         reason = " / ".join(errors.decode(errors="replace").strip().splitlines()).removeprefix("error: ")
         raise FailedPrecondition(f"cannot {action}: {reason or 'the program was stopped'}")
+    lines = errors.decode(errors="replace").splitlines()
+    context.output.print_warnings([x.removeprefix("warning: ") for x in lines if x.startswith("warning: ")])

@@ -61,7 +61,13 @@ def remove_application_code(admin: Connection) -> ApplicationCode:
 
 def restore_application_code(code: ApplicationCode, admin: Connection, app: Connection) -> None:
     app.execute(_EXACT_LITERALS)
+    # The roles from an import can own code, and the application doesn't inherit their privileges.
+    owners = admin.fetch_column(
+        f"SELECT roleid::regrole FROM pg_auth_members WHERE member = '{APP_ROLE}'::regrole AND NOT inherit_option"
+    )
+    admin.execute(";".join(f"GRANT {each} TO {APP_ROLE} WITH INHERIT TRUE" for each in owners))
     for statement in code.definitions:
         app.execute(statement)
+    admin.execute(";".join(f"GRANT {each} TO {APP_ROLE} WITH INHERIT FALSE" for each in owners))
     for statement in code.validations:
         admin.execute(statement)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import fcntl
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -14,7 +12,6 @@ import msgspec
 
 from swarmbus.features.databases.core.logins import CONSOLE_LOGIN, find_role_problems
 from swarmbus.features.databases.core.member_volumes import is_only_copy
-from swarmbus.features.databases.core.server_tuning import READER_ROLE
 from swarmbus.features.databases.core.settings import find_setting_problems
 from swarmbus.features.databases.programs.member.marker import inspect_volume
 from swarmbus.features.databases.programs.server import postgres_admin, valkey
@@ -32,11 +29,10 @@ from swarmbus.features.databases.programs.server.process import Stopped, raise_o
 from swarmbus.features.databases.programs.server.task import (
     ServerTask,
     build_environment,
-    summarize_output,
 )
 from swarmbus.features.databases.programs.server.volume import lock_volume
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, Engine
-from swarmbus.features.databases.task_contract import ConfigurationChange, DumpFormat
+from swarmbus.features.databases.task_contract import ConfigurationChange, DumpFormat, ImportOptions
 from swarmbus.kit.errors import Cancelled, InvalidArgument, NotFound, SwarmError, Unavailable, reject
 from swarmbus.kit.runtime.files import read_text_or_empty
 
@@ -151,6 +147,8 @@ def run_position(arguments: Sequence[str]) -> int:
 
 
 def run_export(arguments: Sequence[str]) -> int:
+    from swarmbus.features.databases.programs.server.exporting import export_postgres  # noqa: PLC0415 - the server doesn't need it
+
     task = _open_ready_task()
     _check_argument_count(arguments, 1 if task.settings.engine is Engine.POSTGRES else 0)
     if task.settings.engine is Engine.VALKEY:
@@ -159,33 +157,22 @@ def run_export(arguments: Sequence[str]) -> int:
     dump_format = arguments[0] if arguments else DumpFormat.CUSTOM
     if dump_format not in tuple(DumpFormat):
         raise InvalidArgument(f"the format must be {' or '.join(DumpFormat)}, not {dump_format!r}")
-    result = subprocess.run(
-        (
-            task.runtime / "bin/pg_dump", f"--format={dump_format}", "--no-owner", "--no-privileges",
-            "--host", task.socket_directory, "--port", str(task.port), "--username", READER_ROLE, APP_DATABASE,
-        ),
-        stdin=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        env=build_environment({"PGOPTIONS": "-c role=none -c idle_session_timeout=0"}),
-        pass_fds=(task.run_descriptor,),
-        check=False,
-    )  # fmt: skip  # related arguments share a line
-    errors = result.stderr.decode(errors="replace")
-    if result.returncode:
-        reason = summarize_output(errors, result.returncode)
-        raise Unavailable(f"the export of database {task.settings.name} is incomplete: pg_dump failed: {reason}")
-    sys.stderr.write(errors)
+    export_postgres(task, DumpFormat(dump_format))
     return 0
 
 
 def run_import(arguments: Sequence[str]) -> int:
     from swarmbus.features.databases.programs.server.importing import import_database  # noqa: PLC0415 - the server doesn't need it
 
-    _check_argument_count(arguments, 1)
+    _check_argument_count(arguments, 2)
     task = _open_ready_task(Engine.POSTGRES)
     try:
+        options = msgspec.json.decode("".join(arguments[1:]) or "{}", type=ImportOptions)
+    except msgspec.DecodeError as error:
+        raise InvalidArgument(f"the options of the import are invalid: {error}") from None
+    try:
         raise_on_stop_signals()
-        result = import_database(task, arguments[0] if arguments else None)
+        result = import_database(task, arguments[0] if arguments else "", options)
     except Stopped:
         raise Cancelled(f"the import into database {task.settings.name} was interrupted") from None
     print(msgspec.json.encode(result).decode())

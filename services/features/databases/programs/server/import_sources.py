@@ -1,27 +1,25 @@
-"""Turns each kind of input of an import into one SQL script, as a stream, so that an import needs no temporary copy."""
+"""Turns each kind of input of an import into an SQL script that can be read twice: to check it, and to load it."""
 
 from __future__ import annotations
 
 import gzip
-import io
 import shutil
 import subprocess
 import tempfile
 import threading
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import IO, TYPE_CHECKING, Final, NamedTuple, NoReturn, cast
+from typing import IO, Final, NamedTuple, NoReturn, TypeVar, cast
 
 import msgspec
 
-from swarmbus.features.databases.core.dump_script import HEADER, DumpScript
-from swarmbus.features.databases.core.import_source import URL_PREFIXES, TableName, parse_source_url
+from swarmbus.features.databases.core.dump_script import HEADER, DumpScript, TableName
+from swarmbus.features.databases.core.import_source import URL_PREFIXES, SourceCatalog, parse_source_url
+from swarmbus.features.databases.programs.server.connection import quote_name
 from swarmbus.features.databases.programs.server.task import ServerTask, build_environment, summarize_output
+from swarmbus.features.databases.programs.server.volume import require_free_space
 from swarmbus.kit.errors import InvalidArgument, Unavailable
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 TABLES: Final = """
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
@@ -36,28 +34,68 @@ _HEAD_BYTES: Final = 8192
 _BATCH_BYTES: Final = 256 << 10
 _ARCHIVE_FORMATS: Final = {b"PGDMP": "custom", b"toc.dat\0": "tar"}
 _GZIP_ERRORS: Final = (EOFError, zlib.error, gzip.BadGzipFile)
-_SCRIPT_OPTIONS: Final = ("--create", "--no-owner", "--no-privileges", "--no-tablespaces")
-"""With --create, the script has the source's locale and settings."""
-_OPEN_SNAPSHOT: Final = """
+_SCRIPT_OPTIONS: Final = {
+    True: ("--create", "--no-tablespaces"),
+    False: ("--create", "--no-tablespaces", "--schema-only"),
+}
+"""By whether the rows are needed. With --create, the script has the source's locale and settings."""
+_FREE_BYTES_MIN: Final = 256 << 20
+_SERVER_SETTINGS: Final = """
+SELECT coalesce(json_agg(json_build_array('', name, setting)), '[]') AS server_settings FROM pg_catalog.pg_settings
+WHERE source IN ('configuration file', 'command line') AND lower(name) IN (
+    'bytea_output', 'datestyle', 'default_text_search_config', 'default_transaction_isolation', 'intervalstyle',
+    'idle_in_transaction_session_timeout', 'lock_timeout', 'search_path', 'statement_timeout', 'timezone',
+    'transaction_timeout'
+)
+"""
+"""Selects the server's settings that change the results of queries. The others depend on its hardware."""
+_OPEN_SNAPSHOT: Final = f"""
 BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
+{_SERVER_SETTINGS} \\gset
 SET LOCAL search_path = pg_catalog;
 SET LOCAL row_security = off;
 SELECT set_config(name, '0', true) FROM pg_settings
 WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout', 'idle_in_transaction_session_timeout')
 \\g /dev/null
-SELECT pg_export_snapshot();
+WITH RECURSIVE roots (oid, root) AS (
+    SELECT c.oid, ARRAY[nspname, relname] {TABLES}
+    UNION ALL SELECT inhrelid, root FROM roots JOIN pg_class USING (oid) JOIN pg_inherits ON inhparent = roots.oid
+    WHERE relkind = 'p'
+)
+SELECT jsonb_build_array(pg_export_snapshot(), jsonb_build_array(
+    current_user,
+    'B' < 'a'::text,
+    ARRAY(
+        SELECT jsonb_build_array(rolname, rolcanlogin, rolsuper, rolsuper OR rolbypassrls, ARRAY(
+            SELECT rolname FROM pg_roles g WHERE NOT r.rolsuper AND g.oid <> r.oid
+                AND g.oid IN (SELECT roleid FROM pg_auth_members) AND pg_has_role(r.oid, g.oid, 'USAGE')
+        )) FROM pg_roles r
+    ),
+    ARRAY(
+        SELECT jsonb_build_array(
+            ARRAY[nspname, relname],
+            CASE relkind WHEN 'r' THEN root END,
+            has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AND NOT row_security_active(c.oid),
+            EXISTS (SELECT 1 FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+        ) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace LEFT JOIN roots ON roots.oid = c.oid
+        WHERE relkind IN ('r', 'p', 'S') AND nspname !~ '^pg_' AND nspname <> 'information_schema'
+    ),
+    :'server_settings'::jsonb || to_jsonb(ARRAY(
+        SELECT jsonb_build_array(coalesce(rolname, ''), split_part(pair, '=', 1), substr(pair, strpos(pair, '=') + 1))
+        FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole, unnest(setconfig) AS pair WHERE setdatabase = 0
+    ))
+));
 """
-_COUNT_ROWS: Final = f"""
-SELECT format('SELECT json_build_array(%L::text, %L::text, count(*)) FROM %s', nspname, relname, {COUNTED_ROWS})
-{TABLES} \\gexec
-COMMIT;
-"""
+"""Prints the snapshot's name and a ``SourceCatalog`` as one line of JSON."""
+_T = TypeVar("_T")
 
 
 class Source(NamedTuple):
-    script: DumpScript
-    count_rows: Callable[[], dict[TableName, int]] | None = None
-    """For a running database: counts the rows in the snapshot that the script was made from."""
+    open_script: Callable[[bool, Sequence[TableName]], DumpScript]
+    """Takes whether the rows are needed, and the tables that aren't. The script can have them anyway."""
+    catalog: SourceCatalog | None = None
+    count_rows: Callable[[TableName], int] | None = None
+    """For a running database: counts a table's own rows in the snapshot that the scripts are made from."""
 
 
 class _Tool:
@@ -83,14 +121,19 @@ class _Tool:
             self.raise_failure()
         return lines
 
-    def send(self, text: str) -> None:
-        try:
-            self.input.write(text.encode())
+    def query(self, sql: str, kind: type[_T]) -> _T:
+        """Send statements to psql, and return the one line of JSON that they print."""
+        with suppress(BrokenPipeError):
+            self.input.write(sql.encode())
             self.input.flush()
-        except BrokenPipeError:
+        if not (line := self.output.readline()):
             with suppress(BrokenPipeError):
                 self.input.close()
             self.raise_failure()
+        try:
+            return msgspec.json.decode(line, type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise Unavailable(f"cannot read the source's response: {error}") from None
 
     def raise_failure(self) -> NoReturn:
         code = self._process.wait()
@@ -100,56 +143,55 @@ class _Tool:
         )
 
 
-class _Prefixed(io.RawIOBase):
-    """A stream whose first bytes were already read."""
-
-    def __init__(self, head: bytes, rest: IO[bytes]) -> None:
-        self._head, self._rest = io.BytesIO(head), rest
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: WriteableBuffer) -> int:
-        view = memoryview(buffer)
-        data = self._head.read(len(view)) or self._rest.read(len(view))
-        view[: len(data)] = data
-        return len(data)
-
-
 @contextmanager
 def open_source(task: ServerTask, stream: IO[bytes]) -> Iterator[Source]:
-    """Recognize the input by its first bytes. Raises InvalidArgument and Unavailable, also while the script is read."""
+    """Recognize the input by its first bytes. Raises InvalidArgument and Unavailable, also while a script is read."""
+    head = stream.read(_HEAD_BYTES)
     with ExitStack() as stack:
         try:
-            yield _open_stream(task, stack, stream)
+            if head.lstrip().startswith(URL_PREFIXES) and len(head) < _HEAD_BYTES:
+                yield _open_database(task, stack, parse_source_url(head.decode(errors="replace").strip()))
+            else:
+                yield _open_dump(task, stack, head, stream)
         except _GZIP_ERRORS as error:
             raise InvalidArgument(f"the compressed dump is damaged or truncated: {error}") from None
 
 
-def _open_stream(task: ServerTask, stack: ExitStack, stream: IO[bytes]) -> Source:
-    head, stream = _peek(stream)
-    if head.lstrip().startswith(URL_PREFIXES) and len(head) < _HEAD_BYTES:
-        return _open_database(task, stack, parse_source_url(head.decode(errors="replace").strip()))
-    if head.startswith(b"\x1f\x8b"):
-        head, stream = _peek(cast("IO[bytes]", gzip.GzipFile(fileobj=stream)))
+def _open_dump(task: ServerTask, stack: ExitStack, head: bytes, rest: IO[bytes]) -> Source:
+    is_gzipped = head.startswith(b"\x1f\x8b")
+    archive_format = _detect_format(zlib.decompressobj(wbits=31).decompress(head, _HEAD_BYTES) if is_gzipped else head)
+    # Much of the schema follows the rows. The file has no name, so a killed import leaves nothing behind.
+    file = stack.enter_context(tempfile.TemporaryFile(dir=task.volume))  # noqa: SIM115 - the stack closes it
+    file.write(head)
+    while chunk := rest.read(_BATCH_BYTES):
+        require_free_space(task, _FREE_BYTES_MIN, "store the rest of the dump for")
+        file.write(chunk)
+
+    def open_script(has_rows: bool, _: Sequence[TableName]) -> DumpScript:
+        file.seek(0)
+        stream = cast("IO[bytes]", gzip.GzipFile(fileobj=file, mode="rb")) if is_gzipped else file
+        if not archive_format:
+            return DumpScript(lambda: stream.readlines(_BATCH_BYTES))
+        command = ("pg_restore", f"--format={archive_format}", "--file=-", *_SCRIPT_OPTIONS[has_rows])
+        return _convert_archive(_Tool(task, stack, *command), stream)
+
+    return Source(open_script)
+
+
+def _detect_format(head: bytes) -> str:
+    """Return the format for pg_restore, or an empty string for a script."""
     for start, archive_format in _ARCHIVE_FORMATS.items():
         if head.startswith(start):
-            return _open_archive(task, stack, stream, archive_format)
+            return archive_format
     if (header := HEADER.search(head)) is None:
         found = "is neither a postgres:// URL nor" if head else "is empty; it must be a postgres:// URL or"
         raise InvalidArgument(f"the input {found} the output of pg_dump (run other SQL with `swarmctl db connect`)")
     if header[1]:
         raise InvalidArgument("the input is from pg_dumpall; dump one database with pg_dump")
-    return Source(DumpScript(lambda: stream.readlines(_BATCH_BYTES)))
+    return ""
 
 
-def _peek(stream: IO[bytes]) -> tuple[bytes, IO[bytes]]:
-    head = stream.read(_HEAD_BYTES)
-    return head, io.BufferedReader(_Prefixed(head, stream), _BATCH_BYTES)
-
-
-def _open_archive(task: ServerTask, stack: ExitStack, stream: IO[bytes], archive_format: str) -> Source:
-    converter = _Tool(task, stack, "pg_restore", f"--format={archive_format}", "--file=-", *_SCRIPT_OPTIONS)
+def _convert_archive(converter: _Tool, stream: IO[bytes]) -> DumpScript:
     failures: list[Exception] = []
 
     def feed() -> None:
@@ -158,7 +200,7 @@ def _open_archive(task: ServerTask, stack: ExitStack, stream: IO[bytes], archive
                 shutil.copyfileobj(stream, converter.input)
             except BrokenPipeError:
                 raise
-            except (OSError, *_GZIP_ERRORS) as error:
+            except (OSError, ValueError, *_GZIP_ERRORS) as error:
                 failures.append(error)
 
     def read_lines() -> list[bytes]:
@@ -170,28 +212,26 @@ def _open_archive(task: ServerTask, stack: ExitStack, stream: IO[bytes], archive
 
     feeder = threading.Thread(target=feed, name="dump input", daemon=True)
     feeder.start()
-    return Source(DumpScript(read_lines))
+    return DumpScript(read_lines)
 
 
 def _open_database(task: ServerTask, stack: ExitStack, variables: Mapping[str, str]) -> Source:
     variables = {**variables, "PGCLIENTENCODING": "UTF8"}
     session = _Tool(task, stack, "psql", "-XAtqw", "--set=ON_ERROR_STOP=1", variables=variables)
-    session.send(_OPEN_SNAPSHOT)
-    if not (snapshot := session.output.readline().decode(errors="replace").strip()):
-        session.input.close()
-        session.raise_failure()
-    dump = _Tool(
-        task, stack, "pg_dump", "--no-password", f"--snapshot={snapshot}", *_SCRIPT_OPTIONS, variables=variables
-    )
+    snapshot, catalog = session.query(_OPEN_SNAPSHOT, tuple[str, SourceCatalog])
 
-    def count_rows() -> dict[TableName, int]:
-        session.send(_COUNT_ROWS)
-        session.input.close()
-        lines = [line for batch in iter(session.read_lines, []) for line in batch]
-        try:
-            counts = [msgspec.json.decode(line, type=tuple[str, str, int]) for line in lines]
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise Unavailable(f"cannot read the source's row counts: {error}") from None
-        return {(schema, table): rows for schema, table, rows in counts}
+    def open_script(has_rows: bool, skipped: Sequence[TableName]) -> DumpScript:
+        options = (*_SCRIPT_OPTIONS[has_rows], *(f"--exclude-table={quote_table(each)}" for each in skipped))
+        dump = _Tool(task, stack, "pg_dump", "--no-password", f"--snapshot={snapshot}", *options, variables=variables)
+        return DumpScript(dump.read_lines)
 
-    return Source(DumpScript(dump.read_lines), count_rows)
+    def count_rows(table: TableName) -> int:
+        # The source chooses the name. Escapes keep psql from reading a part of it as a meta-command.
+        name = ".".join('U&"' + "".join(f"\\+{ord(each):06x}" for each in part) + '"' for part in table)
+        return session.query(f"SELECT count(*) FROM ONLY {name};\n", int)
+
+    return Source(open_script, catalog, count_rows)
+
+
+def quote_table(table: TableName) -> str:
+    return ".".join(map(quote_name, table))

@@ -14,12 +14,17 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
-from swarmbus.features.databases.programs.server.connection import Connection
+from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name
 from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import APP_DATABASE
 from swarmbus.kit.errors import Conflict, FailedPrecondition
 
 STAGING_DATABASE: Final = "swarmbus_import"
+IMPORTED_ROLE_COMMENT: Final = "swarmbus: imported"
+IMPORTED_ROLES: Final = (
+    "SELECT rolname FROM pg_roles "
+    f"WHERE NOT rolcanlogin AND shobj_description(oid, 'pg_authid') = '{IMPORTED_ROLE_COMMENT}'"
+)
 _REPLACED_DATABASE: Final = "swarmbus_replaced"
 _LEFTOVERS: Final = f"SELECT datname FROM pg_database WHERE datname IN ('{STAGING_DATABASE}', '{_REPLACED_DATABASE}')"
 _FIRST_USER_OID: Final = 16384
@@ -60,6 +65,15 @@ def discard_staging(admin: Connection) -> None:
         if name == STAGING_DATABASE:
             admin.execute(f"ALTER DATABASE {APP_DATABASE} CONNECTION LIMIT -1")
         admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
+        if name == STAGING_DATABASE:
+            drop_imported_roles(admin)
+
+
+def drop_imported_roles(admin: Connection) -> None:
+    """Drop the roles of earlier imports, unless an object still refers to them."""
+    for role in admin.fetch_column(IMPORTED_ROLES):
+        with suppress(SqlError):
+            admin.execute(f"DROP ROLE {quote_name(role)}")
 
 
 def discard_abandoned_import(task: ServerTask, admin: Connection) -> None:

@@ -1,36 +1,54 @@
-"""Imports a dump or another database: loads it into a staging database, compares the rows, and swaps the databases.
+"""Imports a dump or another database: checks its schema, loads a staging database, compares the rows, and swaps it in.
 
 Invariants:
 
 - The source's statements run only in a session of the application's role. The superuser creates only the staging
-  database and the allowed extensions.
+  database, roles without a login, and the allowed extensions.
+- No row is loaded until the whole schema has loaded without rows.
 - The application's database stays empty until the row counts have matched (see ``import_staging``).
 """
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
-from itertools import chain
-from typing import Final
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
 
 from swarmbus.features.databases.core import dump_script
-from swarmbus.features.databases.core.dump_script import DumpScript, Kind, classify_statement, summarize_statement
-from swarmbus.features.databases.core.import_source import (
-    UNKNOWN_SORT_ORDER,
-    SortOrder,
+from swarmbus.features.databases.core.dump_script import (
+    DumpScript,
+    Kind,
+    Setting,
+    Statement,
     TableName,
+    summarize_statement,
+)
+from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
+from swarmbus.features.databases.core.import_roles import RolePlan, is_internal_grant
+from swarmbus.features.databases.core.import_selection import Obstacle, Selection, format_names
+from swarmbus.features.databases.core.import_source import (
+    SortOrder,
     compare_row_counts,
     find_sort_order,
     parse_locale,
 )
+from swarmbus.features.databases.core.inheritance import UNLOGGED_TABLES
 from swarmbus.features.databases.core.server_tuning import READER_ROLE
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
+from swarmbus.features.databases.programs.server.import_access import (
+    UNDEFINED_STATES,
+    apply_privileges,
+    apply_settings,
+    create_roles,
+)
 from swarmbus.features.databases.programs.server.import_sources import COUNTED_ROWS, TABLES, Source, open_source
 from swarmbus.features.databases.programs.server.import_staging import (
+    IMPORTED_ROLES,
     STAGING_DATABASE,
     discard_staging,
+    drop_imported_roles,
     lock_imports,
     replace_app_database,
     require_empty_database,
@@ -42,25 +60,35 @@ from swarmbus.features.databases.programs.server.postgres_setup import (
 )
 from swarmbus.features.databases.programs.server.task import ServerTask, log
 from swarmbus.features.databases.records import APP_ROLE
-from swarmbus.features.databases.task_contract import ImportResult
+from swarmbus.features.databases.task_contract import ImportOptions, ImportResult
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 
-_WARNINGS_MAX: Final = 20
-_HEROKU_SCHEMA: Final = "heroku_ext"
+_LARGE_OBJECT_TYPES: Final = frozenset({"BLOB", "BLOBS", "BLOB METADATA"})
+_DEPENDENT_TYPES: Final = frozenset({"COMMENT", "INDEX ATTACH", "SEQUENCE SET", "STATISTICS DATA"})
+"""The entries that are skipped with the object that they describe."""
 
 
-def import_database(task: ServerTask, locale: str | None) -> ImportResult:
+class _Plan(NamedTuple):
+    schema: list[Statement]
+    """The statements that are neither excluded nor data."""
+    selection: Selection
+    roles: RolePlan
+    sort_order: SortOrder
+
+
+def import_database(task: ServerTask, locale: str, options: ImportOptions) -> ImportResult:
     """Import standard input. ``locale`` replaces the source's."""
-    sort_order = None if locale is None else parse_locale(locale)
-    # A thread may still be reading at exit, which would abort the interpreter's cleanup of sys.stdin.
-    stream = open(0, "rb", closefd=False)  # noqa: SIM115
+    sort_order = parse_locale(locale) if locale else None
     with lock_imports(task):
         try:
             with Connection(task) as admin:
                 discard_staging(admin)
             extensions = require_empty_database(task)
-            with open_source(task, stream) as source:
-                result = _fill_staging(task, source, sort_order, extensions)
+            with open_source(task, sys.stdin.buffer) as source:
+                log("checking the schema")
+                plan = _plan_import(task, source, sort_order, options)
+                _check_schema(task, plan)
+                result = _fill_staging(task, source, plan, extensions)
             with Connection(task) as admin:
                 replace_app_database(task, admin)
         finally:
@@ -70,59 +98,123 @@ def import_database(task: ServerTask, locale: str | None) -> ImportResult:
     return result
 
 
-def _fill_staging(
-    task: ServerTask, source: Source, sort_order: SortOrder | None, existing_extensions: list[list[str]]
-) -> ImportResult:
-    statements = source.script.read_statements()
-    first_statements, create_statement = _read_preamble(statements)
-    if sort_order is None:
-        sort_order = find_sort_order(create_statement) if create_statement else UNKNOWN_SORT_ORDER
+def _is_data(statement: Statement) -> bool:
+    entry = statement.entry
+    is_large_object = entry.type in _LARGE_OBJECT_TYPES or entry.name.startswith("LARGE OBJECT")
+    return statement.kind in {Kind.COPY, Kind.INSERT} or is_large_object or entry.type == "MATERIALIZED VIEW DATA"
+
+
+def _plan_import(task: ServerTask, source: Source, sort_order: SortOrder | None, options: ImportOptions) -> _Plan:
+    catalog, schema = source.catalog, []
+    selection = Selection(options, catalog)
+    script = source.open_script(False, selection.list_unread_tables())
+    for statement in script:
+        if statement.kind is Kind.META_COMMAND:
+            command = summarize_statement(statement.text.split()[0])
+            raise InvalidArgument(f"the dump has the psql command {command}, which an import doesn't run")
+        if statement.kind is Kind.COPY:
+            script.skip_copy_data()
+        elif not _is_data(statement):
+            schema.append(statement)
+    selection.read_schema(schema)
+    schema = [each for each in schema if not (selection.excludes(each) or is_internal_grant(each))]
+    creations = [each.text.decode(errors="replace") for each in schema if each.kind is Kind.CREATE_DATABASE]
+    if len(creations) > 1:
+        raise InvalidArgument("the dump has several databases; dump one database with pg_dump")
     with Connection(task) as admin:
+        taken = admin.fetch_column(f"SELECT rolname FROM pg_roles EXCEPT {IMPORTED_ROLES}")
+        try:
+            is_plain = catalog is not None and catalog.sorts_by_code_point
+            sort_order = sort_order or find_sort_order("".join(creations), sorts_by_code_point=is_plain)
+            _check_sort_order(task, admin, sort_order)
+        except InvalidArgument as error:
+            selection.obstacles.append(Obstacle(str(error), "--locale=C"))
+            sort_order = SortOrder()
+    roles = RolePlan(schema, catalog, options.app_roles, taken, is_supabase=selection.is_supabase)
+    return _Plan(schema, selection, roles, sort_order)
+
+
+def _check_sort_order(task: ServerTask, admin: Connection, sort_order: SortOrder) -> None:
+    if sort_order.icu_locale and not admin.fetch_value("SELECT 1 FROM pg_collation WHERE collname = 'und-x-icu'"):
+        raise InvalidArgument(
+            f"this build of PostgreSQL {task.settings.major_version} has no ICU, so it can't sort text by locale "
+            f"{sort_order.icu_locale!r}; import into a later version, or set the locale C for the import"
+        )
+
+
+@contextmanager
+def _create_staging(task: ServerTask, plan: _Plan) -> Iterator[tuple[Connection, Connection]]:
+    """Yield the sessions of the superuser and of the application in a new staging database."""
+    with Connection(task) as admin:
+        discard_staging(admin)
+        drop_imported_roles(admin)
         admin.execute("SET icu_validation_level = error")
-        if sort_order.icu_locale and not admin.fetch_value("SELECT 1 FROM pg_collation WHERE collname = 'und-x-icu'"):
-            raise InvalidArgument(
-                f"this build of PostgreSQL {task.settings.major_version} has no ICU, so it can't sort text by locale "
-                f"{sort_order.icu_locale!r}; import into a later version, or set the locale C for the import"
-            )
-        create_database(admin, STAGING_DATABASE, sort_order.icu_locale, sort_order.icu_rules)
-    with (
-        Connection(task, STAGING_DATABASE) as admin,
-        Connection(task, STAGING_DATABASE, APP_ROLE) as app,
-        Connection(task, STAGING_DATABASE, READER_ROLE) as reader,
-    ):
+        create_database(admin, STAGING_DATABASE, plan.sort_order.icu_locale, plan.sort_order.icu_rules)
+        create_roles(admin, plan.roles)
+    with Connection(task, STAGING_DATABASE) as admin, Connection(task, STAGING_DATABASE, APP_ROLE) as app:
         # The template has the versions from the time of initdb.
         refresh_collations(admin)
-        loader = _Loader(source.script, admin, app)
-        for statement in chain(first_statements, statements):
-            loader.load(statement)
+        yield admin, app
+
+
+def _check_schema(task: ServerTask, plan: _Plan) -> None:
+    """Load the schema without rows. Raises InvalidArgument after it has logged every obstacle."""
+    with _create_staging(task, plan) as (admin, app):
+        loader = _Loader(plan, admin, app)
+        for statement in plan.schema:
+            loader.check(statement)
+        if not (obstacles := [*plan.roles.obstacles, *plan.selection.obstacles]):
+            loader.require_commit()
+            apply_privileges(admin, app, plan.roles, plan.schema)
+            return
+    summary = obstacles[0].reason
+    if len(obstacles) > 1:
+        summary = f"the source has the {len(obstacles)} obstacles above"
+        for each in obstacles:
+            log(f"obstacle: {each.reason}" + (f" ({each.flag})" if each.flag else ""))
+    flags = " ".join(each.flag for each in obstacles if each.flag)
+    raise InvalidArgument(f"no rows were loaded: {summary}" + (f"; to import the rest, add {flags}" if flags else ""))
+
+
+def _fill_staging(task: ServerTask, source: Source, plan: _Plan, existing_extensions: list[list[str]]) -> ImportResult:
+    with _create_staging(task, plan) as (admin, app), Connection(task, STAGING_DATABASE, READER_ROLE) as reader:
+        loader = _Loader(plan, admin, app)
+        loader.load(source.open_script(True, plan.selection.list_unread_tables()))
         loader.finish([*existing_extensions, *([name, "public"] for name in task.settings.extensions)])
         log("comparing row counts")
         tables = _count_rows(reader)
         expected = {name: loader.rows[oid] for oid, (name, _) in tables.items()}
         imported = compare_row_counts(expected, dict(tables.values()))
-        if source.count_rows is not None:
-            compare_row_counts(source.count_rows(), dict(tables.values()))
+        if source.count_rows is not None and source.catalog is not None:
+            counts = dict.fromkeys(expected, 0)
+            for each in source.catalog.tables:
+                if each.root and not plan.selection.excludes_table(each.name):
+                    counts[each.root] = counts.get(each.root, 0) + source.count_rows(each.name)
+            compare_row_counts(counts, dict(tables.values()))
+        warnings = [plan.sort_order.warning, *plan.selection.describe(), *loader.describe(), *plan.roles.describe()]
+        warnings += apply_privileges(admin, app, plan.roles, plan.schema)
+        warnings += apply_settings(admin, app, plan.roles, list(_list_settings(admin, source, plan)))
         return ImportResult(
             tables=imported,
             extensions=tuple(
                 admin.fetch_column("SELECT extname FROM pg_extension WHERE extname <> 'plpgsql' ORDER BY 1")
             ),
-            locale=sort_order.icu_locale,
-            warnings=tuple(filter(None, (sort_order.warning, *loader.summarize_omissions()))),
+            locale=plan.sort_order.icu_locale,
+            warnings=tuple(filter(None, warnings)),
         )
 
 
-def _read_preamble(statements: Iterator[bytes]) -> tuple[list[bytes], str]:
-    """Read until the source's locale is known. Returns the statements to load, and the CREATE DATABASE if any."""
-    read: list[bytes] = []
-    for statement in statements:
-        kind = classify_statement(statement)
-        if kind is Kind.CREATE_DATABASE:
-            return read, statement.decode(errors="replace")
-        read.append(statement)
-        if kind not in {Kind.SESSION_SETTING, Kind.IGNORED}:
-            break
-    return read, ""
+def _list_settings(admin: Connection, source: Source, plan: _Plan) -> Iterator[Setting]:
+    # These providers have their schema for extensions in the search path, and applications rely on that.
+    schema = "extensions" if plan.selection.is_supabase else "heroku_ext"
+    if _has_schema(admin, schema):
+        yield Setting("", "search_path", f'"$user", public, {schema}')
+    yield from source.catalog.settings if source.catalog else ()
+    yield from (dump_script.parse_database_setting(x.text) for x in plan.schema if x.kind is Kind.DATABASE_SETTING)
+
+
+def _has_schema(admin: Connection, schema: str) -> bool:
+    return bool(admin.fetch_value(f"SELECT 1 FROM pg_namespace WHERE nspname = {quote_text(schema)}"))
 
 
 def _count_rows(reader: Connection) -> dict[str, tuple[TableName, int]]:
@@ -133,88 +225,94 @@ def _count_rows(reader: Connection) -> dict[str, tuple[TableName, int]]:
     }
 
 
+def _describe_failure(statement: Statement, error: SwarmError) -> InvalidArgument:
+    return InvalidArgument(f"the statement `{summarize_statement(statement.text)}` failed: {error}")
+
+
 class _Loader:
     """Runs a script's statements in the staging database."""
 
-    def __init__(self, script: DumpScript, admin: Connection, app: Connection) -> None:
-        self._script, self._admin, self._app = script, admin, app
+    def __init__(self, plan: _Plan, admin: Connection, app: Connection) -> None:
+        self._plan, self._admin, self._app = plan, admin, app
         self.rows: Counter[str] = Counter()
         """The number of rows in the script, by the OID of their table."""
         self._last_table = (b"", "")
-        self._omitted: list[str] = []
-        self._omitted_count = 0
+        self._lacks_grants = False
         app.execute("SET synchronous_commit = off")
         # The script may hold a lock in an open transaction while the superuser creates an extension.
         admin.execute("SET lock_timeout = '60s'")
 
-    def load(self, statement: bytes) -> None:
+    def check(self, statement: Statement) -> None:
+        """Run a statement of the schema, and record its failure as an obstacle."""
         try:
-            self._run(statement, classify_statement(statement))
-        except SqlError as error:
-            raise InvalidArgument(f"the statement `{summarize_statement(statement)}` failed: {error}") from None
+            if not self._plan.selection.excludes(statement):
+                self._define(statement)
+        except (SqlError, InvalidArgument) as error:
+            if self._app.is_in_transaction or statement.kind is Kind.SESSION_SETTING:
+                raise _describe_failure(statement, error) from None
+            self._plan.selection.reject(statement, str(error))
 
-    def finish(self, extensions: list[list[str]]) -> None:
+    def load(self, script: DumpScript) -> None:
+        for statement in script:
+            text = statement.text
+            try:
+                if self._plan.selection.excludes(statement):
+                    if statement.kind is Kind.COPY:
+                        script.skip_copy_data()
+                elif statement.kind is Kind.COPY:
+                    log(f"loading {summarize_statement(dump_script.parse_table_name(text))}")
+                    self._app.execute(text, self._count_copied_rows(script, self._find_table(text)))
+                elif statement.kind is Kind.INSERT:
+                    table = self._find_table(text)
+                    count = self._app.execute(text).tag.rpartition(" ")[2]
+                    self.rows[table] += int(count) if count.isdigit() else 0
+                else:
+                    self._define(statement)
+            except SqlError as error:
+                raise _describe_failure(statement, error) from None
+        self.require_commit()
+
+    def require_commit(self) -> None:
         if self._app.is_in_transaction:
             raise InvalidArgument("the dump starts a transaction that it doesn't commit")
-        self._app.execute("RESET ALL")
+
+    def finish(self, extensions: list[list[str]]) -> None:
         for name, schema in extensions:
             if not self._admin.fetch_value(f"SELECT 1 FROM pg_extension WHERE extname = {quote_text(name)}"):
                 self._create_extension(name, schema)
-        has_search_path = self._admin.fetch_value(
-            "SELECT 1 FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) AS setting "
-            "WHERE datname = current_database() AND setting ~ '^search_path='"
-        )
-        if self._has_schema(_HEROKU_SCHEMA) and not has_search_path:
-            # Heroku has this schema in the search path of its servers, and applications rely on that.
-            self._app.execute(f'ALTER DATABASE {STAGING_DATABASE} SET search_path = "$user", public, {_HEROKU_SCHEMA}')
         log("collecting statistics")
         self._app.execute("ANALYZE")
 
-    def summarize_omissions(self) -> Iterator[str]:
-        yield from (f"omitted `{each}`" for each in self._omitted)
-        if self._omitted_count > len(self._omitted):
-            yield f"omitted {self._omitted_count - len(self._omitted)} more statements"
+    def describe(self) -> Iterator[str]:
+        schema = self._plan.schema
+        if omitted := [f"`{summarize_statement(each.text)}`" for each in schema if each.kind is Kind.OMITTED]:
+            yield f"omitted {format_names(omitted)}"
+        if self._lacks_grants:
+            yield "omitted the grants on large objects, which belong to app"
+        if unlogged := self._admin.fetch_column(UNLOGGED_TABLES):
+            yield f"unlogged tables are empty after a crash, a failover, a fork, or a restore: {format_names(unlogged)}"
 
-    def _run(self, statement: bytes, kind: Kind) -> None:
-        match kind:
-            case Kind.IGNORED:
-                pass
-            case Kind.OMITTED:
-                self._omit(statement)
-            case Kind.META_COMMAND:
-                command = summarize_statement(statement.split()[0])
-                raise InvalidArgument(f"the dump has the psql command {command}, which an import doesn't run")
-            case Kind.CREATE_DATABASE:
-                raise InvalidArgument("the dump has several databases; dump one database with pg_dump")
-            case Kind.CREATE_EXTENSION:
-                self._create_extension(*dump_script.parse_extension(statement))
-            case Kind.DATABASE_SETTING:
-                clause = dump_script.parse_database_setting(statement)
-                try:
-                    self._app.execute(b"ALTER DATABASE %b %b" % (STAGING_DATABASE.encode(), clause))
-                except SqlError:
-                    self._omit(statement)
-            case Kind.COPY:
-                log(f"loading {summarize_statement(dump_script.parse_table_name(statement))}")
-                self._app.execute(statement, self._count_copied_rows(self._find_table(statement)))
-            case Kind.INSERT:
-                table = self._find_table(statement)
-                count = self._app.execute(statement).tag.rpartition(" ")[2]
-                self.rows[table] += int(count) if count.isdigit() else 0
-            case Kind.SESSION_SETTING | Kind.OTHER:
-                self._last_table = (b"", "")
-                self._app.execute(statement)
-
-    def _omit(self, statement: bytes) -> None:
-        self._omitted_count += 1
-        if len(self._omitted) < _WARNINGS_MAX:
-            self._omitted.append(summarize_statement(statement))
-
-    def _has_schema(self, schema: str) -> bool:
-        return bool(self._admin.fetch_value(f"SELECT 1 FROM pg_namespace WHERE nspname = {quote_text(schema)}"))
+    def _define(self, statement: Statement) -> None:
+        """Run a statement other than rows. Owners, privileges, and settings follow after the last one."""
+        if statement.kind is Kind.CREATE_EXTENSION:
+            self._create_extension(*dump_script.parse_extension(statement.text))
+        elif statement.kind is Kind.PRIVILEGE:
+            self._lacks_grants |= _is_data(statement)
+        elif statement.kind in {Kind.SESSION_SETTING, Kind.OTHER}:
+            self._last_table = (b"", "")
+            # With the script's setting, a query fails on a table that forces row security.
+            prefix = b"SET LOCAL row_security = on; " if statement.text.startswith(b"REFRESH ") else b""
+            try:
+                self._app.execute(prefix + self._plan.roles.rewrite(statement))
+            except SqlError as error:
+                is_dependent = statement.entry.type in _DEPENDENT_TYPES and error.state in UNDEFINED_STATES
+                if not (is_dependent and self._plan.selection.has_exclusions):
+                    raise
 
     def _create_extension(self, name: str, schema: str) -> None:
-        if not self._has_schema(schema):
+        if name not in ALLOWED_EXTENSIONS:
+            raise InvalidArgument(f"extension {name!r} is not supported")
+        if not _has_schema(self._admin, schema):
             self._admin.execute(f"CREATE SCHEMA {quote_name(schema)} AUTHORIZATION {APP_ROLE}")
         create_extension(self._admin, name, schema)
 
@@ -228,7 +326,7 @@ class _Loader:
             self._last_table = (name, self._app.fetch_value(query.encode("latin-1")))
         return self._last_table[1]
 
-    def _count_copied_rows(self, table: str) -> Iterator[bytes]:
-        for lines in self._script.read_copy_data():
+    def _count_copied_rows(self, script: DumpScript, table: str) -> Iterator[bytes]:
+        for lines in script.read_copy_data():
             self.rows[table] += len(lines)
             yield b"".join(lines)
