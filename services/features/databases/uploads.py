@@ -12,9 +12,11 @@ from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, dec
 from swarmbus.features.databases.core.remote_copies import format_periods_tag, parse_copy_tags
 from swarmbus.features.databases.programs.archive.files import describe_archive
 from swarmbus.features.databases.records import Engine
+from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, UploadsPart
 from swarmbus.features.volume_backups.records import EXTRA_TAGS, RESTIC_RUNTIME
 from swarmbus.kit.errors import DataLoss
+from swarmbus.kit.runtime.clock import SystemClock
 
 _MANIFEST_BYTES_MAX: Final = 16 << 20
 _SKIPPED: Final = UploadPlan(skip_reason="the archive has no complete base backup yet")
@@ -32,7 +34,9 @@ def _plan_upload(directory: Path, environment: Mapping[str, str]) -> UploadPlan 
         return _SKIPPED
     # The job runs as the node's user, so it must not give an operator's WAL to PostgreSQL's tools.
     if tags.is_confined:
-        return UploadPlan()
+        now = SystemClock().wall()
+        estimate = Period(start=max(0.0, min(now, manifest.backups[0].finished_at)), end=now)
+        return UploadPlan(tags=(format_periods_tag((estimate,)),))
     periods = describe_archive(Path(environment[f"SWARMBUS_RUNTIME_{RESTIC_RUNTIME.upper()}"]), directory).periods
     return UploadPlan(tags=(format_periods_tag(periods),)) if periods else _SKIPPED
 

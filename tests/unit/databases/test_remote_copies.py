@@ -102,3 +102,12 @@ def test_existing_database_is_restored_only_from_own_copies() -> None:
     assert select(copies, None, own=PROMOTED.tags.volume) == PROMOTED
     with pytest.raises(Unrestorable, match="no complete backup of volume shop-4_archive"):
         select(copies, None, own="shop-4_archive")
+
+
+def test_branches_conflict_only_in_one_repository_and_until_user_chooses() -> None:
+    later = replace(REWOUND, branch="b", branched_at=REWOUND.at)
+    with pytest.raises(Unrestorable, match="several branches"):
+        select([LOST, later], None)
+    assert select([LOST, later], None, chosen=f"{LOST.tags.volume}@{LOST.snapshot_id}") == LOST
+    assert select([replace(LOST, is_superseded=True), later], None) == later
+    assert select_backup("shop", [], [describe_copy(LOST, "n1"), describe_copy(later, "n2")], None).copy == later

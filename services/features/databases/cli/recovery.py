@@ -54,7 +54,7 @@ def _add_restore_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--instance",
         metavar="VOLUME",
-        help="volume whose remote copy to restore, if several databases have had the name NAME",
+        help="volume whose backups to restore, optionally with @BRANCH, if the history of NAME is ambiguous",
     )
     add_repeatable_flag(
         parser,

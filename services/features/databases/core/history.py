@@ -116,9 +116,9 @@ def limit_to_terms(terms: Sequence[Term], get_periods: Callable[[Term], Iterable
 
 
 def find_archive_owner(source: Database, volume: str, databases: Iterable[Database]) -> Database | None:
-    """Return the database that has an archive of ``source``'s history now, if the users of ``source`` may read it."""
+    """Return the database that has an archive of ``source``'s history now, if the same users can change both."""
     for each in (source, *databases):
-        is_permitted = each.stack == source.stack and (each.is_confined or not source.is_confined)
+        is_permitted = (each.stack, each.is_confined) == (source.stack, source.is_confined)
         has_archive = definitions.has_own_archive(replace(each.instance, archive_volume=volume))
         if is_permitted and has_archive and definitions.has_archiver(each):
             return each

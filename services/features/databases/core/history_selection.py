@@ -43,6 +43,12 @@ class Backup(Value, frozen=True, kw_only=True):
     copy: RemoteCopy | None = None
     is_inherited: bool = False
     """Whether the snapshot was taken under the instance's former name, whose terms it has."""
+    destination: str = ""
+
+    @property
+    def series(self) -> tuple[str, str, bool]:
+        """Identifies the snapshots of one volume in one repository. Only their branches are comparable."""
+        return self.volume, self.destination, self.is_inherited
 
     @property
     def branch(self) -> str:
@@ -88,11 +94,13 @@ class _Record(NamedTuple):
         return earlier.terms[-1].volume in volumes or (not volumes[0] and self.history in {"", earlier.history})
 
 
-def describe_copy(copy: RemoteCopy, *, is_inherited: bool = False) -> Backup:
+def describe_copy(copy: RemoteCopy, destination: str = "", *, is_inherited: bool = False) -> Backup:
     """Without a tag for its periods, a snapshot is assumed to cover every earlier time, until its manifest is read."""
     assumed = Period(start=copy.at, end=inf) if copy.tags.engine is Engine.VALKEY else Period(start=0.0, end=copy.at)
     periods = copy.tags.list_periods() or (assumed,)
-    return Backup(volume=copy.tags.volume, periods=periods, copy=copy, is_inherited=is_inherited)
+    return Backup(
+        volume=copy.tags.volume, periods=periods, copy=copy, is_inherited=is_inherited, destination=destination
+    )
 
 
 def limit_to_manifest(backup: Backup, copy: RemoteCopy, manifest: Manifest) -> Backup:
@@ -145,7 +153,7 @@ def select_backup(
     best = max(covering, key=lambda each: _rank(each, at))
     # The running archiver's data is what the name has now, whatever another disk has written.
     is_current = at is None and best.copy is None
-    for each in () if is_current else sorted({x.volume for x in own} if at is not None else {best.volume}):
+    for each in () if is_current else sorted({x.series for x in own} if at is not None else {best.series}):
         if fork := _find_fork(own, each, at):
             raise Unrestorable(fork)
     return best
@@ -225,8 +233,8 @@ def _find_volume(records: Sequence[_Record], backups: Sequence[Backup], at: floa
     if earlier and not (later and later[0].continues(earlier[-1])):
         last = earlier[-1]
         is_related = not later or later[0].terms[0].volume in {each.volume for each in last.terms}
-        has_ended = bool(later) and last.at < later[0].branched_at <= at
-        if (is_related and not has_ended) or not claims:
+        is_replaced = any(last.at < each.branched_at <= at for each in later)
+        if (is_related and not is_replaced) or not claims:
             claims.add(last.terms[-1].volume)
     if len(claims) > 1:
         raise Unrestorable("several databases may have had that name then, as after a cluster restore or a rollback")
@@ -243,9 +251,9 @@ def _rank(backup: Backup, at: float | None) -> tuple[float, ...]:
     return backup.copy is None, has_margin, -backup.last_at if has_margin else backup.last_at
 
 
-def _find_fork(backups: Sequence[Backup], volume: str, at: float | None) -> str:
+def _find_fork(backups: Sequence[Backup], series: tuple[str, str, bool], at: float | None) -> str:
     """Return a description if two disks with one volume can have had different data at a time."""
-    copies = sorted(((x.copy, x) for x in backups if x.copy and x.volume == volume), key=lambda pair: pair[0].at)
+    copies = sorted(((x.copy, x) for x in backups if x.copy and x.series == series), key=lambda pair: pair[0].at)
     for head in {copy.branch: copy for copy, _ in copies}.values():
         older = {copy.branch for copy, _ in copies if copy.branched_at < head.branched_at}
         rivals = [(copy, each) for copy, each in copies if copy.branch in older and copy.at > head.forked_at]
@@ -257,7 +265,7 @@ def _find_fork(backups: Sequence[Backup], volume: str, at: float | None) -> str:
         else:
             until = head.branched_at
         # A period that starts with a later base backup, as in an archive that replaces a lost one, has missed nothing.
-        newer = (each for each in backups if each.volume != volume or each.branch not in older)
+        newer = (each for each in backups if each.series != series or each.branch not in older)
         periods = (x for each in newer for x in each.periods if x.start <= rival_end <= x.end)
         is_doubtful = is_concurrent or any(at is None or each.start <= at <= each.end for each in periods)
         if is_doubtful and (at is None or head.forked_at < at < until):

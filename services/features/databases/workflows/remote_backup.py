@@ -264,7 +264,7 @@ async def reveal_branch(context: Context, database: Database) -> None:
     try:
         async with asyncio.timeout(BACKUP_WAIT_S):
             await back_up_now(context, database)
-    except (FailedPrecondition, TimeoutError) as error:
+    except (SwarmError, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
         _warn(context, f"cannot check whether the disk with the archive of {database.name} was rolled back: {reason}")
 

@@ -35,7 +35,7 @@ from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
 from swarmbus.features.databases.workflows.temporary_tasks import UnknownCommand, run_temporary_task
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -206,7 +206,11 @@ async def _find_backups(search: _Search, source: Database) -> None:
     for volume in sorted(candidates, key=lambda each: each != wanted):
         await _add_archive(search, volume, waits=volume == wanted == current)
         if wanted and search.backups[-1].covers(request.at):
-            break
+            return
+    if not any(each.covers(request.at) for each in search.backups):
+        # Version 0.4.0 has replaced these instances at an unknown time, so they are only offered as choices.
+        for volume in sorted(search.owners.keys() - {*candidates, *(each.volume for each in search.terms)}):
+            await _add_archive(search, volume, waits=False)
 
 
 async def _find_copies(search: _Search, source: Database, *, has_archive: bool) -> None:
@@ -225,7 +229,7 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
             await remote_backup.reveal_branch(context, source)
         only_latest = request.at is None and not request.instance
         search.repositories = await remote_backup.find_copies(context, source, request.name, only_latest=only_latest)
-    except FailedPrecondition as failure:
+    except SwarmError as failure:
         if not has_archive:
             raise
         search.warn(f"cannot compare the archive with its remote copy, which would show a disk rollback: {failure}")
@@ -235,7 +239,7 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
     }
     histories |= await remote_backup.list_job_histories(context, source.name)
     for copy, repository in search.repositories.items():
-        backup = selection.describe_copy(copy, is_inherited=not repository.belongs_to(source.name))
+        backup = selection.describe_copy(copy, repository.to, is_inherited=not repository.belongs_to(source.name))
         (search.backups if copy.tags.history in histories else search.unrelated).append(backup)
 
 

@@ -1,0 +1,150 @@
+"""Tests which backup a restore uses, against an in-memory cluster whose archives and repository are fakes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.databases import uploads
+from swarmbus.features.databases.core import definitions, history
+from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, BaseBackup, History, Manifest
+from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, parse_copy_tags
+from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
+from swarmbus.features.databases.task_contract import Period
+from swarmbus.features.databases.workflows import lifecycle, management, remote_backup, restore_sources
+from swarmbus.features.databases.workflows.restore_sources import RestoreSource, SourceRequest
+from swarmbus.features.volume_backups.records import EXTRA_TAGS
+from swarmbus.features.volume_backups.workflows.jobs import BackupRepository
+from swarmbus.kit.errors import DataLoss, FailedPrecondition
+from tests.unit.databases.test_database_safeguards import Cluster
+
+FIRST = definitions.build_instance("shop", Engine.POSTGRES, 17, "0a0a0a0a")
+SECOND = definitions.build_instance("rescued", Engine.POSTGRES, 18, "1b1b1b1b")
+TERMS = (Term(volume=FIRST.archive_volume), Term(volume=SECOND.archive_volume, since=500.0))
+SHOP = Database(name="shop", engine=Engine.POSTGRES, instance=SECOND, port=30500, terms=TERMS)
+OLD = Database(name="shop-old", engine=Engine.POSTGRES, instance=FIRST, port=30501, former_name="shop", is_stopped=True)
+TAGS = CopyTags(engine=Engine.POSTGRES, major_version=17, volume=FIRST.archive_volume, since=0.0, is_confined=False)
+EMPTY = Manifest(format=1, major_version=17, history=History(system_identifier="1", timeline=1, segment_bytes=1 << 24))
+BASES = tuple(
+    BaseBackup(id=f"2027010{x}T000000", start_lsn=x << 24, end_lsn=x << 24, finished_at=x * 100.0, size_bytes=1)
+    for x in (1, 2, 3)
+)
+FULL = replace(EMPTY, backups=BASES)
+
+
+@pytest.fixture(autouse=True)
+def archives(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every archive is available, and covers every time from 100 on."""
+    monkeypatch.setattr(lifecycle, "describe_volume_outage", AsyncMock(return_value=""))
+    monkeypatch.setattr(restore_sources, "_fetch_periods", AsyncMock(return_value=(Period(start=100.0, end=4e9),)))
+
+
+def store_copies(monkeypatch: pytest.MonkeyPatch, *manifests: Manifest) -> None:
+    """Store snapshots of the first instance as version 0.4.0 tags them, a second apart from 490 on."""
+    copies = {RemoteCopy(snapshot_id=str(n), at=490.0 + n, tags=TAGS): each for n, each in enumerate(manifests)}
+    repository = remote_backup.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
+
+    @asynccontextmanager
+    async def open_manifests(*_: object) -> AsyncIterator[AsyncMock]:
+        yield AsyncMock(side_effect=lambda copy: msgspec.json.encode(copies[copy]))
+
+    monkeypatch.setattr(remote_backup, "find_copies", AsyncMock(return_value=dict.fromkeys(copies, repository)))
+    monkeypatch.setattr(remote_backup, "open_manifests", open_manifests)
+
+
+def resolve(*databases: Database, at: float | None, instance: str = "") -> RestoreSource:
+    cluster, request = Cluster(), SourceRequest(source=databases[0].name, name="new", at=at, instance=instance)
+    for each in databases:
+        cluster.add(each)
+    found = cluster.run(lambda context: restore_sources.resolve_source(context, request))
+    return msgspec.json.decode(msgspec.json.encode(found), type=RestoreSource)
+
+
+@pytest.mark.parametrize(("at", "expected"), [(499.0, OLD), (500.0, SHOP), (None, SHOP)])
+def test_restore_uses_archive_that_served_name(at: float | None, expected: Database) -> None:
+    found, instance = resolve(SHOP, OLD, at=at), expected.instance
+    assert (found.origin.archive_volume, found.major_version) == (instance.archive_volume, instance.major_version)
+
+
+@pytest.mark.parametrize(
+    "databases",
+    [
+        (SHOP,),
+        (replace(SHOP, is_confined=True, has_network=True), OLD),
+        (SHOP, replace(OLD, is_confined=True, has_network=True)),
+        (SHOP, replace(OLD, name="blog_db", stack="blog")),
+    ],
+    ids=["removed", "forged term", "forged archive", "other stack"],
+)
+def test_restore_is_rejected_when_same_users_lack_earlier_archive(databases: tuple[Database, ...]) -> None:
+    with pytest.raises(FailedPrecondition, match=f"archive {FIRST.archive_volume} was removed"):
+        resolve(*databases, at=400.0)
+
+
+def test_restore_needs_choice_before_promotion_by_earlier_release() -> None:
+    shop = replace(SHOP, terms=())
+    with pytest.raises(FailedPrecondition, match="no record") as raised:
+        resolve(shop, OLD, at=400.5)
+    command = f"db restore shop --instance {FIRST.archive_volume} --at 1970-01-01T00:06:40.500000Z --as new`"
+    assert any(command in each for each in raised.value.__notes__)
+    assert resolve(shop, OLD, at=400.5, instance=FIRST.archive_volume).origin.archive_volume == FIRST.archive_volume
+    assert resolve(shop, OLD, at=3e9).origin.archive_volume == SECOND.archive_volume
+
+
+def test_remote_restore_downloads_one_base_backup_of_removed_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    store_copies(monkeypatch, FULL)
+    patterns = resolve(SHOP, at=250.0).download.patterns
+    assert [each for each in patterns if "base" in each] == [f"server/base/{BASES[1].id}"]
+
+
+def test_terms_of_operator_do_not_select_copy_of_earlier_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    store_copies(monkeypatch, FULL)
+    with pytest.raises(FailedPrecondition, match="no complete backup"):
+        resolve(replace(SHOP, is_confined=True, has_network=True), at=250.0)
+
+
+@pytest.mark.parametrize("at", [None, 480.0])
+def test_empty_archive_and_its_copies_do_not_hide_good_copy(monkeypatch: pytest.MonkeyPatch, at: float | None) -> None:
+    store_copies(monkeypatch, FULL, FULL, EMPTY, EMPTY)
+    monkeypatch.setattr(restore_sources, "_fetch_periods", AsyncMock(return_value=()))
+    assert resolve(replace(SHOP, instance=FIRST, terms=()), at=at).download.snapshot_id == "1"
+
+
+def test_periods_of_name_exclude_time_under_other_name() -> None:
+    periods = {TERMS[0]: [Period(start=100.0, end=490.0)], TERMS[1]: [Period(start=300.0, end=900.0)]}
+    assert history.limit_to_terms(TERMS, periods.__getitem__) == (*periods[TERMS[0]], Period(start=500.0, end=900.0))
+
+
+def test_job_uploads_only_archive_with_base_backup(tmp_path: Path) -> None:
+    tags, manifest = replace(TAGS, is_confined=True).format(), tmp_path / MANIFEST_FILE
+    environment = {EXTRA_TAGS: ",".join(tags)}
+    assert uploads.PART.plan_upload(tmp_path, {}) is None
+    assert uploads.PART.plan_upload(tmp_path, environment).skip_reason
+    manifest.write_bytes(msgspec.json.encode(EMPTY))
+    assert uploads.PART.plan_upload(tmp_path, environment).skip_reason
+    manifest.write_bytes(msgspec.json.encode(FULL))
+    assert (
+        parse_copy_tags([*tags, *uploads.PART.plan_upload(tmp_path, environment).tags]).list_periods()[0].start == 100
+    )
+    manifest.unlink()
+    os.mkfifo(manifest)
+    with pytest.raises(DataLoss, match="not a regular file"):
+        uploads.PART.plan_upload(tmp_path, environment)
+
+
+def test_unusable_backup_destination_is_rejected_without_leaving_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    image = f"127.0.0.1:4250/swarmbus-runtimes/postgres:18@sha256:{'0' * 64}"
+    monkeypatch.setattr(remote_backup, "_ensure_restic", AsyncMock(return_value=image))
+    monkeypatch.setattr(remote_backup, "run_temporary_task", AsyncMock(side_effect=FailedPrecondition("access denied")))
+    cluster, new = Cluster(), replace(SHOP, remote_backup=RemoteBackup(to="s3://storage.example/bucket"))
+    cluster.run(lambda context: management.check_settings(context, new, SHOP, is_plan=True))
+    with pytest.raises(FailedPrecondition, match="access denied"):
+        cluster.run(lambda context: management.check_settings(context, new, SHOP))
+    assert not cluster.state.secrets
