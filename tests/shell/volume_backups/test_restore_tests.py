@@ -226,6 +226,32 @@ def test_restore_test_has_same_result_and_no_leftovers_after_crash_at_any_write(
     assert len(outcomes) > 5
 
 
+def test_canceled_restore_test_stops_running_restore(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    server, seen = cluster.server, []
+
+    def keep_running(service_id: str) -> None:
+        service = server.state.services[service_id]
+        task, key = server.add_task(service, 1, TaskState.RUNNING), classify_system_task(service.spec).volume
+
+        def report_volume_and_exit() -> None:
+            held, node = HeldVolume(name=key.name, made_at=AT), task.node_id
+            server.commit(create(LocalVolume(id=build_local_volume_id(node, key), node_id=node, held=held)))
+            server.commit(build_update_op(replace(task, status=replace(task.status, state=TaskState.SHUTDOWN))))
+            seen.append(key)
+
+        server.before[control.REMOVE_SERVICE.name] = report_volume_and_exit
+
+    async def cancel(*args: Any) -> str:
+        return str((await run_with_crash(*args, at_write=2, cancels=True)).error)
+
+    monkeypatch.setattr(restore_tests, "run_operation", cancel)
+    cluster.prepare()
+    before, server.run = {*server.state.services, *server.state.local_volumes}, keep_running
+    assert "was canceled" in cluster.run_restore_test(code=0)
+    assert seen
+    assert ({*server.state.services, *server.state.local_volumes}, cluster.result) == (before, "")
+
+
 @pytest.mark.parametrize(("is_moved", "expected"), [(False, "4f2a9c1e"), (True, "changed the destination")])
 def test_volume_backup_reports_run_that_replaced_its_own(cluster: Cluster, is_moved: bool, expected: str) -> None:
     def start_later_run() -> None:

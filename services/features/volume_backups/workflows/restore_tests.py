@@ -201,11 +201,13 @@ def _find_restore_job(services: Sequence[Service], volume: VolumeKey) -> Service
 
 
 async def _clean_up(context: Context, _: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]) -> None:
-    """Remove everything that a test created. The restore job is last, because it marks the volume as temporary."""
+    """Remove everything that a test created. A finished restore job is last, because it marks the volume as temporary."""
     if journal.checkpoint is None:
         return
     client, key = context.client, journal.checkpoint.volume
     services = await client.services.list()
+    if job := _find_restore_job(services, key):
+        await _stop_unfinished_restore(context, job)
     for service in services:
         if service.name == key.name and RESTORE_TEST_JOB_LABEL in service.spec.annotations.labels:
             with suppress(NotFound):
@@ -216,9 +218,22 @@ async def _clean_up(context: Context, _: RestoreTestRequest, journal: Journal[Re
     for network in await client.networks.list():
         if network.name == key.name and RESTORE_TEST_JOB_LABEL in network.spec.annotations.labels:
             await restore.remove_when_unused(context, partial(client.networks.remove, network.id))
-    if job := _find_restore_job(services, key):
+    if job is not None:
         with suppress(NotFound):
             await client.services.remove(job.id)
+
+
+async def _stop_unfinished_restore(context: Context, job: Service) -> None:
+    """Remove a job that could still create or use the volume, and wait for its task to exit."""
+
+    async def remove_job() -> None:
+        tasks = await context.client.tasks.list(Filters(service_ids=(job.id,)))
+        if any(task.status.state <= TaskState.RUNNING for task in tasks):
+            with suppress(NotFound):
+                await context.client.services.remove(job.id)
+            raise FailedPrecondition(f"the task of {job.name} has not stopped")
+
+    await restore.remove_when_unused(context, remove_job)
 
 
 RESTORE_TEST: Final = OperationKind(
