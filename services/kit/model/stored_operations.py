@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -126,8 +126,9 @@ class StoredOperation(Value, frozen=True, kw_only=True):
             return f"{text}, in a command of {self.by}; if that command was stopped, {self.scope.remedy}"
         return f"{text}: follow it with {self.format_command('wait')}"
 
-    def format_command(self, subcommand: str, *flags: str) -> Remedy:
-        return swarmctl("operation", subcommand, *flags, self.id[:12])
+    def format_command(self, subcommand: Literal["wait", "cancel"], *flags: str) -> Remedy:
+        ref = self.id[:12]
+        return swarmctl("operation wait", ref) if subcommand == "wait" else swarmctl("operation cancel", *flags, ref)
 
 
 class OperationOutcome(Value, frozen=True, kw_only=True):
