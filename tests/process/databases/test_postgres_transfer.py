@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from swarmbus.features.databases.task_contract import ImportOptions, ImportResult
+from swarmbus.features.databases.workflows.differences import COPY_FACTS
 from tests.support.components.database_server import APP_PASSWORD, PROGRAM, DatabaseServer, kill_process_tree
 from tests.support.waiting import wait_until
 
@@ -337,6 +338,8 @@ def test_import_keeps_row_security_and_settings_through_exports(hosted: Database
             clear(target)
     assert target.query("insert into invoices (tenant) values (3) returning id") == "101"
     assert target.query("set role owner; create table added as select 1; reset role; table added") == "1"
+    assert msgspec.json.decode(target.run_program("sql", stdin=COPY_FACTS.encode())) == ["", ["cache"]]
+    assert msgspec.json.decode(hosted.run_program("sql", stdin=COPY_FACTS.encode())) == ["en-US", []]
     reachable = "select rolname from pg_roles where pg_has_role(oid, 'member') and (rolsuper or rolcanlogin)"
     assert target.query(reachable) == "app"
     assert b"permission denied" in target.connect("set role owner; select pg_read_file('PG_VERSION')").stderr

@@ -32,7 +32,7 @@ def describe_differences(source: Database | None, copy: Database) -> Iterator[st
     """Yield a warning for the settings that a copy lacks. ``source`` is None if its definition is unknown."""
     remedy = f"`swarmctl db update {copy.name}` changes that"
     if source is None:
-        yield f"{copy.name} has the default settings, because the data doesn't include the original's: {remedy}"
+        yield f"{copy.name} has none of the original's roles, server settings, memory limit, or standbys: {remedy}"
         return
     lacks = {
         "standbys": source.is_highly_available and not copy.is_highly_available,
@@ -42,6 +42,23 @@ def describe_differences(source: Database | None, copy: Database) -> Iterator[st
     }
     if missing := [name for name, is_missing in lacks.items() if is_missing]:
         yield f"unlike {source.name}, {copy.name} has no {', no '.join(missing)}: {remedy}"
+
+
+def describe_promotion(candidate: Database, old: Database) -> Iterator[str]:
+    """Yield what changes for the clients of either database, apart from the data."""
+    names = sorted({*candidate.settings, *old.settings})
+    differing = [f"setting {x}" for x in names if candidate.settings.get(x) != old.settings.get(x)]
+    access = {name: role.access for name, role in old.roles.items()}
+    differing += (f"role {name}" for name, role in candidate.roles.items() if access.get(name) != role.access)
+    if candidate.memory_bytes != old.memory_bytes:
+        differing.append("memory limit")
+    if differing:
+        yield f"{old.name} keeps its configuration, which differs from that of {candidate.name}: {', '.join(differing)}"
+    if candidate.locale != old.locale:
+        yield f"the locale of {old.name} changes from {old.locale or 'C'} to {candidate.locale or 'C'}"
+    before, after = old.instance.major_version, candidate.instance.major_version
+    if before != after:
+        yield f"the version of {old.name} changes from {before} to {after}"
 
 
 def describe_dump(source: Database) -> Iterator[str]:

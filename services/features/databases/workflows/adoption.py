@@ -12,8 +12,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.inheritance import describe_differences
 from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.differences import inspect_copy
 from swarmbus.features.databases.workflows.management import finish_change, parse_engine, set_stopped
 from swarmbus.features.databases.workflows.removal import drop_log_hint
 from swarmbus.kit.errors import (
@@ -76,6 +78,12 @@ async def _adopt(context: Context, adoption: Adoption, journal: Journal[None]) -
             raise
         await journal.save("starting the backups", None, forward_only=True)
     with operations.abandon_on_failure(journal):
+        if locale := await inspect_copy(context, new, journal.warn, is_restored=False):
+            stored = await lifecycle.reread_database(context, new)
+            new = replace(stored, locale=locale)
+            await lifecycle.apply_database(context, new, base=stored)
+        for warning in describe_differences(None, new):
+            journal.warn(warning)
         await remote_backup.apply_backups(context, new)
         await finish_change(context, new)
 

@@ -20,9 +20,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, history, specs
-from swarmbus.features.databases.core.inheritance import inherit_settings
+from swarmbus.features.databases.core.inheritance import describe_promotion, inherit_settings
 from swarmbus.features.databases.records import Database, Operation, Unfinished
 from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.differences import print_differences
 from swarmbus.features.databases.workflows.expiry import is_expiring, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change, finish_conversion
 from swarmbus.features.databases.workflows.runtimes import Images
@@ -79,6 +80,7 @@ async def promote_database(
         return await run_operation(context, PROMOTION, Promotion(name=name, replaced=replaced))
     candidate, old = await lifecycle.get_database(context, name), await lifecycle.get_database(context, replaced)
     await check_promotion(context, candidate, old)
+    print_differences(context, describe_promotion(candidate, old))
     question = (
         f"The applications of {replaced} will see the data of {name}, without any later changes. The current data "
         "remains as a stopped database. Continue? [y/N] "

@@ -23,10 +23,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, task_output
-from swarmbus.features.databases.core.inheritance import inherit_settings
+from swarmbus.features.databases.core.inheritance import describe_differences, inherit_settings
 from swarmbus.features.databases.records import Database, Engine, Operation, RemoteBackup, Unfinished
 from swarmbus.features.databases.task_contract import STATUS_FILE
 from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.differences import inspect_copy, print_differences
 from swarmbus.features.databases.workflows.expiry import record_expiry, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change
 from swarmbus.features.databases.workflows.removal import drop_log_hint
@@ -214,7 +215,9 @@ async def _submit(
         images |= await operations.upload_server_image(context, filler)
     is_fork = pending.operation is Operation.FORK
     restore = Restore(request=request, is_fork=is_fork, new=new, source=found, filler=filler, images=images)
-    return await run_operation(context, RESTORE, restore)
+    result = await run_operation(context, RESTORE, restore)
+    print_differences(context, describe_differences(source, result.database))
+    return result
 
 
 async def _plan_filler(context: Context, new: Database, *, confine: bool) -> Database:
@@ -257,8 +260,9 @@ async def _restore(context: Context, restore: Restore, journal: Journal[_Progres
         progress = await advance(_Stage.FINISH, progress.restored_to)
     with operations.abandon_on_failure(journal):
         await _remove_download(context, new.name)
+        locale = await inspect_copy(context, new, journal.warn, is_restored=True)
         stored = await lifecycle.reread_database(context, new)
-        new = replace(stored, unfinished=None)
+        new = replace(stored, unfinished=None, locale=locale)
         await lifecycle.apply_database(context, new, base=stored)
         await remote_backup.apply_backups(context, new)
         await finish_change(context, new)

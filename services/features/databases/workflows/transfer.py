@@ -23,6 +23,7 @@ from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, ImportOptions, ImportResult, Program
 from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows.differences import print_differences
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
@@ -60,7 +61,7 @@ async def export_database(
     if dump_format is not None and database.engine is not Engine.POSTGRES:
         raise InvalidArgument.at("--dump-format", "applies only to PostgreSQL", dump_format)
     task = await lifecycle.find_server_task(context, database)
-    context.output.print_warnings(list(inheritance.describe_dump(database)))
+    print_differences(context, inheritance.describe_dump(database))
     command = (*PROGRAM, Program.EXPORT.value, *([dump_format.value] if dump_format else []))
     async with aclosing(_stream_output(context, task.id, command, f"export {name}")) as chunks:
         async for chunk in chunks:
@@ -96,7 +97,7 @@ async def dump_service(
     if (managed := read_database(service)) is not None:
         if managed.engine is not Engine.POSTGRES or user or database:
             raise InvalidArgument.at("--from-service", "must be PostgreSQL, without another user or database", ref)
-        context.output.print_warnings(list(inheritance.describe_dump(managed)))
+        print_differences(context, inheritance.describe_dump(managed))
         command = (*PROGRAM, Program.EXPORT.value)
     async with aclosing(_stream_output(context, running[0].id, command, f"dump {service.name}")) as chunks:
         async for chunk in chunks:
@@ -125,9 +126,7 @@ async def import_database(
         )
         if database.locale and not locale:
             locale = database.locale
-            context.output.print_warnings(
-                [f"text is sorted by {locale}, the locale of {name}, and not by the source's"]
-            )
+            print_differences(context, [f"text is sorted by {locale}, the locale of {name}, and not by the source's"])
         arguments = [locale] if locale else []
         if options not in {None, ImportOptions()}:  # The importer of 0.4.0 rejects this argument.
             arguments = [locale, msgspec.json.encode(options).decode()]
@@ -207,4 +206,4 @@ async def _stream_output(
         reason = " / ".join(errors.decode(errors="replace").strip().splitlines()).removeprefix("error: ")
         raise FailedPrecondition(f"cannot {action}: {reason or 'the program was stopped'}")
     lines = errors.decode(errors="replace").splitlines()
-    context.output.print_warnings([x.removeprefix("warning: ") for x in lines if x.startswith("warning: ")])
+    print_differences(context, [x.removeprefix("warning: ") for x in lines if x.startswith("warning: ")])

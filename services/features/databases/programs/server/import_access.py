@@ -27,6 +27,10 @@ _IS_BYPASSED: Final = (
     f"SELECT pg_has_role('{APP_ROLE}', relowner, 'USAGE') AND NOT relforcerowsecurity "
     "FROM pg_class WHERE oid = {}::regclass"
 )
+_STORED_SETTINGS: Final = """
+SELECT split_part(unnest(setconfig), '=', 1) FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase
+WHERE datname = current_database()
+"""
 _RESERVED_PREFIXES: Final = """
 SELECT split_part(name, '.', 1) FROM pg_settings UNION SELECT name FROM pg_available_extensions
 UNION VALUES ('auto_explain'), ('swarmbus')
@@ -111,6 +115,8 @@ def apply_settings(admin: Connection, app: Connection, plan: RolePlan, settings:
         except SqlError:
             omitted.add(name)
     warnings = [f"omitted the settings {format_names(omitted)}"] if omitted else []
+    if stored := app.fetch_column(_STORED_SETTINGS):
+        warnings.append(f"these settings override the server's until ALTER DATABASE app RESET: {format_names(stored)}")
     others = {each.name for each in plan.list_created_roles().values()} - {role}
     if unused := [f"{each.name} of {each.role}" for each in settings if each.role in others]:
         warnings.append(f"app has the settings of {role} (see --app-role), and not {format_names(unused)}")
