@@ -11,6 +11,7 @@ from swarmbus.features.databases.core.dump_script import (
     replace_roles,
     summarize_statement,
 )
+from swarmbus.features.databases.core.import_roles import RolePlan
 from swarmbus.features.databases.core.import_source import compare_row_counts, find_sort_order, parse_source_url
 from swarmbus.kit.errors import DataLoss, InvalidArgument
 
@@ -144,3 +145,14 @@ def test_sort_order_ignores_locale_that_source_ignores() -> None:
 )
 def test_only_roles_of_statement_are_replaced(statement: bytes, expected: bytes) -> None:
     assert replace_roles(statement, lambda role: ("app", role)) == expected
+
+
+def test_existing_roles_get_no_grants_or_members_but_logins_keep_policies() -> None:
+    text = b"GRANT ALL ON TABLE s.t TO bi;\nCREATE POLICY p ON s.t TO bi, postgres, pg_read_server_files;\n"
+    schema = list(open_script(text + TRAILER, 9))
+    plan = RolePlan(schema, None, (), ("bi", "postgres", "pg_read_server_files"))
+    assert list(plan.list_created_roles()) == ["imported_bi", "imported_postgres"]
+    assert [plan.rewrite(each).partition(b" TO ")[2] for each in schema] == [
+        b'"imported_bi";',
+        b'"imported_bi", "bi", "imported_postgres", "pg_read_server_files";',
+    ]

@@ -18,6 +18,7 @@ from typing import Final
 from swarmbus.features.databases.core.dump_script import Kind, Statement, find_roles, find_tables, replace_roles
 from swarmbus.features.databases.core.import_selection import Obstacle, format_names
 from swarmbus.features.databases.core.import_source import SourceCatalog, SourceRole
+from swarmbus.features.databases.core.logins import is_role_name
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, SUPERUSER
 
 _UNKNOWN_OWNER: Final = "owner"
@@ -177,9 +178,12 @@ class RolePlan:
         replaced = self._assumed if statement.kind is Kind.OTHER else self._assumed | self._merged
 
         def list_replacements(role: str) -> tuple[str, ...]:
+            # A login of the copy is subject to the policies for its name, but only its access decides its grants.
+            is_login = role in self._taken and (is_role_name(role) or role.startswith(_INTERNAL_PREFIX))
+            logins = (role,) if is_login and statement.kind is Kind.OTHER else ()
             if role not in replaced:
-                return (self._rename(role),)
-            return (APP_ROLE, role) if self._rename(role) == role else (APP_ROLE,)
+                return (self._rename(role), *logins)
+            return (APP_ROLE, role) if self._rename(role) == role else (APP_ROLE, *logins)
 
         return replace_roles(statement.text, list_replacements)
 
@@ -193,7 +197,7 @@ class RolePlan:
         if created := self.list_created_roles():
             yield f"these roles have their grants, but no login, and app can SET ROLE to them: {format_names(created)}"
         if renamed := [f"{each.name} is {name}" for name, each in created.items() if each.name != name]:
-            yield f"grants and policies refer to other names for roles that this server has: {format_names(renamed)}"
+            yield f"renamed the roles whose names this server uses: {format_names(renamed)}"
         if self._keeps_owners:
             yield (
                 f"app has the privileges of {role}, so row security applies to it on {tables}; migrations must first "
