@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.databases.records import UpgradeOrigin
+from swarmbus.features.databases.records import Access, Role, UpgradeOrigin
 from swarmbus.features.databases.task_contract import SOURCE_VARIABLE, UNRECOVERABLE_EXIT_CODE
 from tests.support.components.database_server import APP_PASSWORD, DatabaseServer
 from tests.support.waiting import wait_until
@@ -65,8 +65,21 @@ def test_upgrade_from_version_without_builtin_locale(old: DatabaseServer, new: D
     old.query("create table t as select unnest('{é,a,B}'::text[]) word")
     query = "select string_agg(upper(word), '' order by word) from t"
     assert old.query(query) == "BAÉ"
+    old.configure(roles={"analyst": Role(access=Access.READ)})
+    reader = {"user": "analyst", "password": old.run_program("password", "analyst").decode().strip()}
+    # This function belongs to the login, and not to the application's role.
+    old.run_program(
+        "sql",
+        stdin=b"""
+        set role none;
+        create function guard() returns int immutable return 1 / (user <> 'postgres')::int;
+        create table guarded (n int generated always as (guard()) stored);
+    """,
+    )
     old.stop()
-    assert new.start(UpgradeOrigin(data_volume="old", major_version=16)).query(query) == "BAÉ"
+    new.variables |= old.variables
+    assert new.start(UpgradeOrigin(data_volume="old", major_version=16)).query(query, **reader) == "BAÉ"
+    assert b"permission denied" in new.connect("select lo_create(0)", **reader).stderr
 
 
 def test_rejected_upgrade_leaves_volume_empty(old: DatabaseServer, new: DatabaseServer) -> None:

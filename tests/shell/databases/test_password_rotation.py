@@ -15,7 +15,7 @@ from swarmbus.features.databases.core.rotation import get_password_id
 from swarmbus.features.databases.programs.server.configuration import TaskConfiguration
 from swarmbus.features.databases.records import Configuration
 from swarmbus.features.databases.task_contract import ConfigurationChange
-from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows import lifecycle, rotation
 from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest
@@ -30,7 +30,14 @@ from tests.support.components.stored_operations import run_with_crash
 DATABASE = replace(conversions.SINGLE, is_reloadable=True)
 
 
+@pytest.fixture(autouse=True)
+def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rotation, "_POLL_S", 0.01)
+
+
 class Cluster(conversions.Cluster):
+    rejects_new_password = False
+
     def __init__(self, **templates: str) -> None:
         super().__init__(1)
         self.store(DATABASE)
@@ -58,8 +65,11 @@ class Cluster(conversions.Cluster):
         async def run(context: Context):
             context.client.exec.run = self._run_program
             work = asyncio.ensure_future(workflow(context))
-            while not (await asyncio.wait((work,), timeout=0.5))[0]:
+            while not (await asyncio.wait((work,), timeout=0.01))[0]:
                 self.settle()
+                for task in self.running() if self.rejects_new_password else ():
+                    if get_password_id(self.state.spec("web", task.spec_version), "prod") != "prod-password":
+                        self.end_task(task, TaskState.REJECTED)
                 self.advance_time(10)
                 assert self.list_client_passwords() <= {self.applied.password, self.applied.next_password}
             self.settle()
@@ -94,8 +104,17 @@ def test_secret_rotation_still_restarts_server_after_password_rotation() -> None
     cluster = Cluster()
     cluster.rotate()
     server = cluster.list_running()[1].id
-    cluster.operate(lambda context: context.client.secrets.rotate("prod-password", b"chosen"))
+    current = get_password_id(cluster.server.spec, "prod")
+    cluster.operate(lambda context: context.client.secrets.rotate(current, b"chosen"))
     assert cluster.list_running()[1].id != server
+
+
+def test_old_password_remains_when_service_fails_with_new_one() -> None:
+    cluster = Cluster()
+    cluster.rejects_new_password, server = True, cluster.list_running()[1].id
+    assert "did not keep the new password" in str(cluster.rotate().error)
+    assert (cluster.applied, cluster.list_client_passwords()) == ((Configuration(), "x", ""), {"x"})
+    assert cluster.list_running()[1].id == server
 
 
 def test_rotation_is_rejected_when_service_has_fixed_user_name() -> None:

@@ -107,6 +107,10 @@ def find_database_issues(context: IssueContext, service: Service) -> Iterator[Is
         yield from _find_unfinished_changes(context.view, service, database)
         yield from _find_unfinished_replacement(context, service, database)
         yield from _find_missing_job(context, service, database)
+        if database.next_password_hash:
+            text = f"database {name} accepts two passwords, because a rotation is unfinished"
+            remedy = suggest("run ", swarmctl("db rotate", name))
+            yield build_service_issue("service", service, WARN, text, "rotation", since=changed_at, remedy=remedy)
     yield from _find_incomplete_runtime(context, service, database)
     yield from _find_newer_volumes(context, service, database)
     yield from _find_shared_node(context.view, service, database)

@@ -32,6 +32,9 @@ def prepare_configuration(database: Database, current: Database | None) -> Datab
         name: replace(role, salt=role.salt or stored.get(name, role).salt or secrets.token_hex(8))
         for name, role in database.roles.items()
     }
+    # Other data has its own stored passwords, which an unfinished rotation would keep valid.
+    if current is None or current.instance.data_volume != database.instance.data_volume:
+        database = replace(database, next_password_hash="")
     is_needed = replace(build_configuration(database), locale="") != Configuration()
     return replace(database, roles=roles, is_reloadable=database.is_reloadable or is_needed)
 
@@ -84,9 +87,13 @@ async def reconfigure(
 
 async def check_configuration(context: Context, name: str) -> None:
     """Raise FailedPrecondition if a server that has started can't apply its roles or its settings."""
-    database = read_database(await context.client.services.get(name))
-    if database is not None and database.is_reloadable and build_configuration(database) != Configuration():
+    sent = Configuration()
+    # Another command can change the definition during a request, which would then undo that change.
+    while (database := read_database(await context.client.services.get(name))) and database.is_reloadable:
+        if (wanted := build_configuration(database)) == sent:
+            return
         await send_configuration(context, database)
+        sent = wanted
 
 
 def _with_restart(spec: ServiceSpec) -> ServiceSpec:

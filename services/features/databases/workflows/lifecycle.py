@@ -501,7 +501,8 @@ async def _store_service(client: Client, stored: Service | None, spec: ServiceSp
         await client.services.create(spec)
         return True
     spec = replace(spec, task=replace(spec.task, force_update=stored.spec.task.force_update))
-    if versions := stored.spec.annotations.labels.get(RELOADED_SECRET_LABEL):
+    has_same_data = definitions.list_mounted_volumes(stored.spec)[:1] == definitions.list_mounted_volumes(spec)[:1]
+    if has_same_data and (versions := stored.spec.annotations.labels.get(RELOADED_SECRET_LABEL)):
         labels = {**spec.annotations.labels, RELOADED_SECRET_LABEL: versions}
         spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
     # Storing the same spec resumes the update of members that a failure has paused.

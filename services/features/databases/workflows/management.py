@@ -215,7 +215,8 @@ async def finish_change(
         await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
     if waits:
         await start_first_backup(context, database)
-        await check_configuration(context, database.name)
+        if not await operations.find_active(context, database.name):
+            await check_configuration(context, database.name)
     if not waits or not definitions.has_archiver(database):
         return
     if database.is_stopped:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from functools import partial
+from math import inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from swarmbus.features.databases.records import APP_ROLE, MEMBERS, Database, Eng
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.configuration import reconfigure, send_configuration
 from swarmbus.features.databases.workflows.management import fetch_password, get_role
+from swarmbus.features.databases.workflows.operations import abandon_on_failure
 from swarmbus.kit.errors import FailedPrecondition, reject
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
@@ -32,6 +34,8 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import Journal, OperationKind
 
 _POLL_S: Final = 0.5
+_UNDO_WAIT_S: Final = 120.0
+"""After this time, both passwords stay valid until the next rotation, so that other operations can run."""
 
 
 class RotationArguments(Value, frozen=True, kw_only=True):
@@ -83,11 +87,12 @@ async def _undo(context: Context, arguments: RotationArguments, journal: Journal
     name = arguments.name
     if journal.checkpoint is None or await lifecycle.find_database(context, name) is None:
         return
-    if await _finish(context, name) == journal.checkpoint:
-        journal.warn(f"{name} keeps the new password, because its services already had it")
-    else:
-        # The servers get a password before its hash is stored.
-        await send_configuration(context, await lifecycle.get_database(context, name))
+    with abandon_on_failure(journal):
+        if await _finish(context, name, _UNDO_WAIT_S) == journal.checkpoint:
+            journal.warn(f"{name} keeps the new password, because its services already had it")
+        else:
+            # The servers get a password before its hash is stored.
+            await send_configuration(context, await lifecycle.get_database(context, name))
 
 
 async def _check_server(context: Context, database: Database) -> None:
@@ -124,12 +129,12 @@ async def _prepare_clients(context: Context, database: Database) -> None:
         raise FailedPrecondition(f"the update of {name} was rolled back: run `swarmctl why {name}`")
 
 
-async def _finish(context: Context, name: str) -> str:
+async def _finish(context: Context, name: str, timeout_s: float = inf) -> str:
     """End the rotation that is in progress, if any, and return the ID of the password that remains."""
     database = await lifecycle.get_database(context, name)
     if not (password_hash := database.next_password_hash):
         return rotation.get_password_id((await context.client.services.get(name)).spec, name)
-    current = await _wait_for_services(context, database)
+    current = await _wait_for_services(context, database, timeout_s)
     await _store(
         context, name, "", adopted_hash=password_hash if current == rotation.get_version_id(password_hash) else ""
     )
@@ -146,9 +151,10 @@ async def _store(
         await context.client.services.update(name, partial(rotation.with_next_password, password_hash=password_hash))
 
 
-async def _wait_for_services(context: Context, database: Database) -> str:
+async def _wait_for_services(context: Context, database: Database, timeout_s: float = inf) -> str:
     """Wait until every task with the password has its current version, and return that version's ID."""
     name, client, reported = database.name, context.client, set[str]()
+    deadline = context.clock.monotonic() + timeout_s
     while True:
         server = await client.services.get(name)
         current = rotation.get_password_id(server.spec, name)
@@ -161,6 +167,8 @@ async def _wait_for_services(context: Context, database: Database) -> str:
                 waiting.add(each.name)
         if not waiting:
             return current
+        if context.clock.monotonic() > deadline:
+            raise FailedPrecondition(f"{min(waiting)} can still need the old password, so {name} accepts both")
         if unreported := waiting - reported - {name}:
             context.output.print_to_stderr(f"waiting for the tasks of {', '.join(sorted(unreported))}")
         reported |= waiting

@@ -58,6 +58,9 @@ _DEFAULT_GRANTS: Final = (
     f"INSERT, UPDATE, DELETE ON TABLES TO {_WRITERS}",
     f"USAGE ON SEQUENCES TO {_WRITERS}",
 )
+_WRITING_FUNCTIONS: Final = """
+pronamespace = 'pg_catalog'::regnamespace AND proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'pg_logical_emit_message')
+"""
 _MISSING_GRANTS: Final = f"""
 WITH state AS (SELECT NOT EXISTS ({_HAS_DEFAULT_GRANTS}) AS is_first),
 owners AS (SELECT oid FROM pg_roles WHERE pg_has_role('{APP_ROLE}', oid, 'MEMBER')),
@@ -75,8 +78,7 @@ FROM pg_class, state WHERE relowner IN (TABLE owners) AND relkind IN ('r', 'p', 
 UNION ALL SELECT format('REVOKE ALL ON ROUTINE %1$s FROM PUBLIC; GRANT ALL ON ROUTINE %1$s TO %2$s', oid::regprocedure, names)
 FROM pg_proc, others WHERE has_function_privilege('public', oid, 'EXECUTE') AND CASE WHEN prosecdef
     THEN proowner IN (TABLE owners) AND pronamespace IN (SELECT oid FROM schemas)
-    ELSE pronamespace = 'pg_catalog'::regnamespace
-        AND proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'pg_logical_emit_message') END
+    ELSE {_WRITING_FUNCTIONS} END
 UNION ALL SELECT 'REVOKE TEMP ON DATABASE {APP_DATABASE} FROM PUBLIC; GRANT TEMP ON DATABASE {APP_DATABASE} TO ' || names
 FROM others, state WHERE is_first
 """
@@ -173,8 +175,12 @@ def grant_access(admin: Connection) -> None:
         admin.execute(statement)
 
 
-def reassign_objects(admin: Connection) -> None:
-    """Give the application's role the objects that any other unprivileged role owns, as after SET ROLE NONE."""
+def prepare_roles_for_upgrade(admin: Connection) -> None:
+    """Give the application's role the objects that any other unprivileged role owns, as after SET ROLE NONE.
+
+    Also reset the grants on built-in functions, which fail if a signature has changed. The new server repeats them.
+    """
+    admin.execute(f"UPDATE pg_proc SET proacl = NULL WHERE {_WRITING_FUNCTIONS}")
     for role in admin.fetch_column(
         "SELECT DISTINCT quote_ident(rolname) FROM pg_shdepend JOIN pg_roles r ON r.oid = refobjid "
         f"WHERE deptype = 'o' AND NOT rolsuper AND NOT pg_has_role('{APP_ROLE}', r.oid, 'MEMBER')"

@@ -16,7 +16,7 @@ from swarmbus.features.databases.programs.server.application_code import (
 )
 from swarmbus.features.databases.programs.server.configuration import read_configuration
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_text
-from swarmbus.features.databases.programs.server.postgres_logins import reassign_objects
+from swarmbus.features.databases.programs.server.postgres_logins import prepare_roles_for_upgrade
 from swarmbus.features.databases.programs.server.postgres_process import (
     PRIVATE,
     run_postgres,
@@ -163,7 +163,7 @@ def _upgrade(task: ServerTask, lock: int, data: Path, origin: UpgradeOrigin) -> 
         run_postgres(task, lock, _UNSYNCED, data=old_data, runtime=old_runtime),
         Connection(task, APP_DATABASE, major_version=origin.major_version) as admin,
     ):
-        reassign_objects(admin)
+        prepare_roles_for_upgrade(admin)
         code = remove_application_code(admin)
         collation_versions = admin.fetch_value(
             "SELECT coalesce(json_object_agg(collname, collversion), '{}') FROM pg_collation "
