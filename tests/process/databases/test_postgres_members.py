@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.features.databases.core.logins import hash_password
 from swarmbus.features.databases.core.member_record import (
     ANY_MEMBER,
     MARKER_FILE,
@@ -20,7 +21,7 @@ from swarmbus.features.databases.core.member_record import (
 from swarmbus.features.databases.core.task_output import parse_connections
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
 from swarmbus.features.databases.programs.server.postgres_logins import build_verifier
-from swarmbus.features.databases.records import EmptyOrigin
+from swarmbus.features.databases.records import Access, EmptyOrigin, Role
 from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,
     CRASHES_FACT,
@@ -79,10 +80,18 @@ def test_programs_run_only_on_primary_and_switch_over(members: DatabaseMembers) 
     for program in ("sql", "position", "export", "import", "switch-over"):
         assert "is not the primary" in standby.fail_program(program)[1]
     assert "the slot must be 1 to 3" in primary.fail_program("switch-over", "4")[1]
+    password, roles = "n" * 51, {"analyst": Role(access=Access.READ)}
+    for each in members.all:
+        each.configure(password, next_password_hash=hash_password(password), roles=roles, settings={"work_mem": "9MB"})
+    reader = {"user": "analyst", "password": primary.run_program("password", "analyst").decode().strip()}
     assert primary.run_program("switch-over", str(target.slot)) == b"%d\n" % target.slot
     assert has_row(target, "before the switchover")
     assert members.settle()[0] is target
+    for login in (reader, {"user": "app_2", "password": password}):
+        assert target.query("select current_setting('work_mem') from notes limit 1", **login) == "9MB"
+    assert target.run_program("sql", "-Atc", "select user") == b"app\n"
     for each in members.all:
+        each.configure()
         assert each.query("select count(*) from pg_replication_slots where slot_name = 'archiver'") == "1"
         assert each.query("select 1", database="dbname=app sslmode=require") == "1"
         assert b"FATAL" in each.connect("select 1", "postgres", APP_PASSWORD, "postgres").stderr

@@ -70,7 +70,7 @@ class Cluster(conversions.Cluster):
                 for task in self.running() if self.rejects_new_password else ():
                     if get_password_id(self.state.spec("web", task.spec_version), "prod") != "prod-password":
                         self.end_task(task, TaskState.REJECTED)
-                self.advance_time(10)
+                self.advance_time(1 if self.rejects_new_password else 10)
                 assert self.list_client_passwords() <= {self.applied.password, self.applied.next_password}
             self.settle()
             self.advance_time(30)

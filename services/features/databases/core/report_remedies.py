@@ -36,7 +36,7 @@ def build_report_remedies(name: str) -> ReportRemedies:
         connections=suggest("reduce the applications' connection pools; ", sessions),
         long_transaction=sessions,
         wraparound=suggest(
-            "end the oldest transactions, and run ", swarmctl("db connect", name, "--", "-c", "VACUUM"), "; ", sessions
+            "end the oldest transactions, and run VACUUM in ", swarmctl("db connect", name), "; ", sessions
         ),
         configuration=suggest("correct it with ", swarmctl("db update", name), " and --set, --unset, or --role-rm"),
         mismatch=suggest(
