@@ -105,5 +105,5 @@ def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "") ->
         restore,
         ". To continue with the current data, run ",
         swarmctl("volume backup", volume, "--keep-current"),
-        ", which deletes nothing",
+        ", which does not delete the other branch",
     )
