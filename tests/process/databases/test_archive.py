@@ -14,10 +14,14 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.taskd.processes import find_descendant_pids
+from swarmbus.features.databases import uploads
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns
+from swarmbus.features.databases.core.remote_copies import CopyTags, parse_copy_tags
 from swarmbus.features.databases.programs.archive.files import Archive
 from swarmbus.features.databases.programs.archive.tools import Tools
+from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE
+from swarmbus.features.volume_backups.records import EXTRA_TAGS
 from tests.support.components.archive_lab import ROWS, Lab
 from tests.support.components.database_archiver import DatabaseArchiver
 from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
@@ -419,12 +423,17 @@ def test_restic_snapshots_of_live_archive_are_restorable(lab: Lab) -> None:
     lab.insert("a")
     position = lab.archiver.catch_up()
     lab.archiver.catch_up()  # The saved copy ends before the last commit.
+    tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="archive", since=0.0, is_confined=False).format()
+    environment = {EXTRA_TAGS: ",".join(tags), "SWARMBUS_RUNTIME_RESTIC": str(lab.server.runtime)}
+    tags += uploads.PART.plan_upload(lab.archiver.volume, environment).tags
+    assert parse_copy_tags(tags).list_periods()[0].start == lab.archiver.manifest.backups[0].finished_at
+    patterns = list_restore_patterns(lab.archiver.manifest, None)
     # The base backup finishes segments and moves them, while restic reads.
     with lab.archiver.spawn(*PROGRAM, "back-up") as backup:
         run_restic("backup", lab.archiver.volume)
         backup.communicate()
     target = make_task_directory(lab.choose_path())
-    run_restic("restore", f"latest:{lab.archiver.volume}", "--target", target)
+    run_restic("restore", f"latest:{lab.archiver.volume}", "--target", target, *(f"--include=/{x}" for x in patterns))
     assert lab.restore_rows(target, reaches_lsn=position) == ["a"]
 
     # This is what restic stores if the unfinished segment is renamed after restic has listed it.
