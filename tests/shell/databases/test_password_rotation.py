@@ -21,6 +21,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.model.attachments import Attachment
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.context import Context
@@ -54,11 +55,18 @@ class Cluster(conversions.Cluster):
         ids = (get_password_id(self.state.spec("web", each.spec_version), "prod") for each in tasks)
         return {self.state.secrets[each].spec.data.decode() for each in ids}
 
+    def _next_task_state(self, task: Task) -> TaskState | None:
+        is_new = get_password_id(self.state.spec(task.service_id, task.spec_version), "prod") != "prod-password"
+        if self.rejects_new_password and is_new and TaskState.ASSIGNED <= task.status.state < TaskState.READY:
+            return TaskState.REJECTED
+        return super()._next_task_state(task)
+
     async def _run_program(self, _task: str, argv: tuple[str, ...], data: bytes = b"") -> tuple[int, bytes, bytes]:
         if b"Mars" in data:
             return 78, b"", b"error: unknown time zone"
         if argv[-1] == "configure":
             self.applied = self.applied.with_change(msgspec.json.decode(data, type=ConfigurationChange))
+            assert self.list_client_passwords() <= {self.applied.password, self.applied.next_password}
         return 0, self.applied.password.encode(), b""
 
     def operate(self, workflow):
@@ -67,10 +75,7 @@ class Cluster(conversions.Cluster):
             work = asyncio.ensure_future(workflow(context))
             while not (await asyncio.wait((work,), timeout=0.01))[0]:
                 self.settle()
-                for task in self.running() if self.rejects_new_password else ():
-                    if get_password_id(self.state.spec("web", task.spec_version), "prod") != "prod-password":
-                        self.end_task(task, TaskState.REJECTED)
-                self.advance_time(1 if self.rejects_new_password else 10)
+                self.advance_time(10)
                 assert self.list_client_passwords() <= {self.applied.password, self.applied.next_password}
             self.settle()
             self.advance_time(30)
