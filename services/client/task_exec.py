@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
-from swarmbus.client.connection import ControlConnection
+from swarmbus.client.connection import RUNS_ON_LEADER, ControlConnection
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
 from swarmbus.kit.messages import exec as messages
@@ -21,6 +21,8 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 RETRY_DELAY_S = 0.05
+LEADER_OUTPUT_BYTES_MAX = 4 << 20
+"""A stored operation gets only the end of a longer output, so that a task can't exhaust the leader's memory."""
 LAST_OUTPUT_S = 2.0
 """How long a session whose input was lost waits for more output from a command that may not need that input."""
 
@@ -160,6 +162,8 @@ class Exec:
                 owner.spawn("feed", session.send_all(data))
             async for chunk in session.output():
                 captured[chunk.stream.value] += chunk.data
+                if RUNS_ON_LEADER.get():
+                    del captured[chunk.stream.value][:-LEADER_OUTPUT_BYTES_MAX]
             return session.exit_code, bytes(captured["stdout"]), bytes(captured["stderr"])
 
     async def stats(self, task_id: TaskId, interval_s: float = 0.0) -> AsyncGenerator[Measured, None]:

@@ -237,11 +237,13 @@ class OperationRunner(LeaderRunner[str]):
         journal = _StoredJournal(record, partial(self._update, operation.id), now)
         if (user_key := rules.find_user_key(self._state, record, now())) is None:
             # Any other identity would give the user's arguments more permissions. The health checks report the wait.
-            self._get_log(operation.id).add("paused, because the operation's user has no access: run `swarmctl why`")
+            await journal.store(lambda old: rules.pause(old, now()))
             return
         try:
             result = await self._execute(record, user_key, journal)
-        except Exception as error:  # noqa: BLE001 - a bug in one operation must not stop the leader
+        except Exception as error:
+            if (task := asyncio.current_task()) and task.cancelling():  # A failed cleanup has hidden the cancellation.
+                raise asyncio.CancelledError from error
             known = self._to_swarm_error(error, operation.id)
             if self._get_record(operation.id).operation.state is operation.state:
                 self._log.warning(

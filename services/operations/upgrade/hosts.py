@@ -83,7 +83,8 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
     has_all = all(node.id in selected or node.status.archived for node in await context.client.nodes.list())
     command = host_command("swarmctl node upgrade", *(() if has_all else map(get_node_name, fleet.nodes)))
     remedy = suggest("run ", command, " again, on the same host and with the same flags")
-    scope = OperationScope(title="upgrade of the nodes", subjects=("cluster:nodes",), remedy=remedy)
+    subjects = ("cluster:nodes", "selected:nodes") if has_all else ("selected:nodes",)
+    scope = OperationScope(title="upgrade of the nodes", subjects=subjects, remedy=remedy)
     async with record_progress(context, "node.upgrade", scope) as progress:
         await _upgrade_in_order(context, fleet, progress)
 

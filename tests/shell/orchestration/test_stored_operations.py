@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client.connection import is_isolated_from_host
+from swarmbus.client.connection import RUNS_ON_LEADER, is_isolated_from_host
+from swarmbus.client.task_exec import LEADER_OUTPUT_BYTES_MAX, Exec
 from swarmbus.dispatcher.core.control import stored_operations as rules
 from swarmbus.dispatcher.shell import stored_operations as runner
 from swarmbus.kit import errors
@@ -18,7 +21,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.extensions import OPERATIONS_KIND
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import UserRole, decode_user, encode_user_resource
-from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.states import LogStream, Role
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.stored_operations import (
     VALUE_BYTES_MAX,
@@ -34,6 +37,7 @@ from swarmbus.operations.stored.kinds import Journal, OperationKind
 from swarmbus.operations.stored.progress import record_progress
 from swarmbus.operations.stored.submission import follow_operation, run_operation, submit_operation
 from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render, run
+from tests.support.running import run_async
 from tests.support.simulated.convergence import a_node
 from tests.support.waiting import eventually
 
@@ -249,6 +253,12 @@ def test_operation_of_removed_user_pauses_until_same_permissions_return(check: A
         work.errors.append(errors.Unauthenticated("no such user"))
         work.gate.set()
         assert "user ana no longer has access" in (await work.list_issues())[0]
+        (record,) = rules.list_records(work.blog.state)
+        with pytest.raises(errors.FailedPrecondition, match="no longer has access"):
+            await follow_operation(work.context, record.operation)
+        with pytest.raises(errors.FailedPrecondition, match="cannot undo"):
+            await work.client.operations.cancel(record.operation.id)
+        assert rules.pause(record, record.operation.deadline).operation.is_incomplete
         swarm.write(build_remove_op(resources["wide"]))
         swarm.write(create(Resource(id="same", spec=encode_user_resource(renewed))))
         await work.wait_for(OperationState.SUCCEEDED)
@@ -295,6 +305,54 @@ def test_operation_from_cluster_backup_is_not_replayed(check: Any) -> None:
         stored = work.blog.state.resources[(await work.start()).id]
         (record,) = decode_operations([rules.stop_restored_operation(stored, 5.0)])
         assert (record.operation.state, record.operation.is_incomplete) == (OperationState.FAILED, True)
+
+    check(test)
+
+
+def test_operation_gets_only_end_of_long_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def output() -> Any:
+        for data in b"x" * LEADER_OUTPUT_BYTES_MAX, b"end":
+            yield SimpleNamespace(stream=LogStream.STDOUT, data=data)
+
+    async def read(on_leader: bool) -> tuple[int, bytes]:
+        RUNS_ON_LEADER.set(on_leader)
+        _, out, _ = await Exec(None).run("task", ["yes"])
+        return len(out) - LEADER_OUTPUT_BYTES_MAX, out[-3:]
+
+    monkeypatch.setattr(Exec, "open", lambda *_: nullcontext(SimpleNamespace(output=output, exit_code=0)))
+    assert [run_async(read(each)) for each in (True, False)] == [(0, b"end"), (3, b"end")]
+
+
+def test_runner_stops_although_cleanup_hides_cancellation(check: Any) -> None:
+    async def test(work: Work) -> None:
+        runners = []
+
+        async def wait() -> None:
+            runners.append(asyncio.current_task())
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise errors.Unavailable("no leader")
+
+        work.gate.wait = wait
+        await work.start()
+        runners[0].cancel()
+        await eventually(runners[0].cancelled)
+
+    check(test)
+
+
+def test_success_for_some_subjects_leaves_issue_of_others(check: Any) -> None:
+    async def test(work: Work) -> None:
+        async def report(state: OperationState, *subjects: str) -> int:
+            scope = OperationScope(title="work on nodes", subjects=subjects)
+            await work.client.operations.report("upgrade", scope, "a", state, is_incomplete=True)
+            return len(await work.list_issues())
+
+        assert await report(OperationState.FAILED, "all:a", "some:a") == 1
+        assert await report(OperationState.SUCCEEDED, "some:a") == 1
+        assert await report(OperationState.FAILED, "some:a") == 2
+        assert await report(OperationState.SUCCEEDED, "all:a", "some:a") == 0
 
     check(test)
 

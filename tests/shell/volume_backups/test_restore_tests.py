@@ -202,6 +202,9 @@ def test_restore_test_reports_leftovers_when_cleanup_times_out(cluster: Cluster)
     cluster.prepare()
     cluster.server.fail_before[control.REMOVE_SERVICE.name] = deque([DeadlineExceeded("no response")] * 100)
     assert "is incomplete; its last step was: removing drill-data-" in cluster.run_restore_test(code=6)
+    cluster.server.fail_before[control.REMOVE_SERVICE.name].clear()
+    cluster.run_restore_test(code=0)
+    assert [each.name for each in cluster.server.state.services.values() if "drill" in each.name] == []
 
 
 @pytest.mark.parametrize(("flags", "result"), [((), "good"), ((MOUNT,), "bad")])

@@ -174,12 +174,18 @@ def update_record(state: StoreState, record: OperationRecord) -> tuple[Op, ...]:
     """Return the writes that store a changed record. A success also resolves earlier failures of the same work."""
     operation, changed = record.operation, [record]
     if operation.state is OperationState.SUCCEEDED:
-        for other in list_records(state):
-            is_same = other.operation.kind == operation.kind and other.operation.scope.overlaps(operation.scope)
-            if is_same and other.operation.state is OperationState.FAILED and other.operation.id != operation.id:
-                changed.append(replace(other, is_acknowledged=True))
+        changed += (replace(x, is_acknowledged=True) for x in list_records(state) if _resolves(operation, x.operation))
     specs = ((state.resources[each.operation.id], encode_operation(each)) for each in changed)
     return tuple(build_update_op(replace(old, spec=spec)) for old, spec in specs if spec != old.spec)
+
+
+def _resolves(success: StoredOperation, other: StoredOperation) -> bool:
+    if other.kind != success.kind or other.id == success.id:
+        return False
+    if success.is_run_by_client:  # Such work can be repeated for only some of its subjects.
+        has_failed = other.state is OperationState.FAILED or other.is_abandoned(success.finished_at)
+        return has_failed and set(other.scope.subjects) <= set(success.scope.subjects)
+    return other.state is OperationState.FAILED and other.scope.overlaps(success.scope)
 
 
 def _with_operation(record: OperationRecord, **changes: object) -> OperationRecord:
@@ -195,6 +201,8 @@ def save_step(
 ) -> OperationRecord:
     if forward_only and record.operation.can_be_undone:
         record = _with_operation(record, is_forward_only=True, deadline=now + record.operation.scope.timeout_s)
+    if checkpoint != record.checkpoint:  # The operation has made progress.
+        record = with_outcome(record, obstacle=None)
     return _with_operation(replace(record, checkpoint=checkpoint), step=limit_text(step))
 
 
@@ -217,6 +225,15 @@ def abandon(record: OperationRecord, error: errors.SwarmError, now: float) -> Op
     return _with_operation(record, state=OperationState.FAILED, is_incomplete=True, finished_at=now)
 
 
+def pause(record: OperationRecord, now: float) -> OperationRecord:
+    """Return the record of an operation whose user has no access. At its deadline, it releases its subjects."""
+    error = errors.FailedPrecondition(f"the user of the {record.operation.scope.title} no longer has access")
+    error.add_note("`swarmctl why` shows how to continue")
+    if now >= record.operation.deadline:
+        return abandon(record, error, now)
+    return with_outcome(record, obstacle=StoredError.from_error(error))
+
+
 def cancel_operation(
     state: StoreState, request: CancelOperationRequest, operator: User | None, now: float
 ) -> RequestResult:
@@ -229,6 +246,11 @@ def cancel_operation(
         raise errors.FailedPrecondition(f"cannot cancel the {title}: interrupt the command of {operation.by} instead")
     if operation.state.is_active and (request.force or operation.is_run_by_client):
         record = abandon(record, error, now)
+    elif operation.state.is_active and find_user_key(state, record, now) is None:
+        raise errors.FailedPrecondition(
+            f"cannot undo the {title}, because its user no longer has access: run `swarmctl why` to see how to "
+            f"restore that, or leave the operation incomplete with {operation.format_command('cancel', '--force')}"
+        )
     elif operation.can_be_undone:
         record = start_undoing(record, error, now)
     elif operation.state is OperationState.RUNNING:

@@ -200,11 +200,18 @@ def _find_restore_job(services: Sequence[Service], volume: VolumeKey) -> Service
     return next((each for each, kind in kinds if isinstance(kind, Restore) and kind.volume == volume), None)
 
 
-async def _clean_up(context: Context, _: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]) -> None:
+async def _clean_up(context: Context, request: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]) -> None:
+    """Remove the objects of this test, and those that an incomplete test of the same volume has left."""
+    engine, name = request.volume.engine, request.volume.name
+    kinds = (classify_system_task(each.spec) for each in await context.client.services.list())
+    found = [x.volume for x in kinds if isinstance(x, Restore) and (x.volume.engine, x.tested) == (engine, name)]
+    for key in dict.fromkeys(found if journal.checkpoint is None else (journal.checkpoint.volume, *found)):
+        await _remove_test_objects(context, key)
+
+
+async def _remove_test_objects(context: Context, key: VolumeKey) -> None:
     """Remove everything that a test created. A finished restore job is last, because it marks the volume as temporary."""
-    if journal.checkpoint is None:
-        return
-    client, key = context.client, journal.checkpoint.volume
+    client = context.client
     services = await client.services.list()
     if job := _find_restore_job(services, key):
         await _stop_unfinished_restore(context, job)
