@@ -13,7 +13,6 @@ import subprocess
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO, Final, Self
@@ -54,9 +53,9 @@ class Child:
         self._guard = subprocess.Popen(
             ("/bin/sh", "-c", f"read _; kill -s {stop_signal} 0"), stdin=subprocess.PIPE, process_group=0
         )
-        try:
-            start: Callable[[], subprocess.Popen[bytes]] = partial(
-                subprocess.Popen,
+
+        def start() -> subprocess.Popen[bytes]:
+            return subprocess.Popen(
                 command,
                 env=environment,
                 cwd=directory,
@@ -66,6 +65,8 @@ class Child:
                 process_group=self._guard.pid,
                 bufsize=0,
             )
+
+        try:
             self.process = start() if writable is None else start_with_write_limit(writable, start)
         except BaseException:
             self._guard.communicate()
