@@ -11,6 +11,7 @@ import pytest
 
 from swarmbus.features.databases.records import Engine
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
+from swarmbus.kit.model.stored_operations import OperationState
 from tests.support.nodes.database_cluster import MARKS, database_cluster
 from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.swarm import SwarmNode
@@ -54,6 +55,13 @@ def paused_nodes(node: SwarmNode) -> Iterator[None]:
             node.swarmctl("node", "update", "--availability", "active", name)
 
 
+def wait_for_operation(node: SwarmNode) -> OperationState:
+    """Return the outcome of the latest operation, which no command follows."""
+    with node.client() as client:
+        wait_until(lambda: not client.operations.list()[-1].state.is_active, "the operation has ended", timeout_s=180)
+        return client.operations.list()[-1].state
+
+
 def list_objects(node: SwarmNode, prefix: str) -> set[str]:
     with node.client() as client:
         kinds = (client.services.list(), client.secrets.list(), client.configs.list(), client.networks.list())
@@ -80,7 +88,7 @@ def test_database_restore_is_exact_in_either_order_and_promotion_keeps_both_hist
     restore_early = ("restore", "shop", "--at", early, "--as", "early")
     with paused_nodes(node), db.killed_afterward(*restore_early):
         wait_until(lambda: "early" in list_objects(node, "early"), "the restore has started", timeout_s=60)
-    db.run(*restore_early)
+    assert wait_for_operation(node) is OperationState.SUCCEEDED
     assert "already exists" in db.run(*restore_early, fails=True)
     assert [db.query(each, ORDERS) for each in ("early", "late", "shop")] == ["1", "1,2,20", "3"]
     db.run("stop", "early")
@@ -91,13 +99,14 @@ def test_database_restore_is_exact_in_either_order_and_promotion_keeps_both_hist
     promote = ("promote", "late", "--replace", "shop", "--force")
     with paused_nodes(node):
         db.kill_at("switching shop", *promote)
-    assert "db promote late --replace shop" in db.run("ls")
-    assert "stopped database shop-old\n" in db.run(*promote)
+        assert "promotion of late" in db.run("ls")
+    assert wait_for_operation(node) is OperationState.SUCCEEDED
+    assert db.list()["shop-old"]["state"] == "stopped"
     assert (db.read("url", "shop"), db.query("shop", ORDERS)) == (url, "1,2,20")
     assert db.list()["shop"]["definition"]["memory_bytes"] == 256 << 20
     assert "late" not in db.list()
 
-    db.run("promote", "shop-old", "--replace", "shop", "--force")
+    assert "stopped database shop-old-2\n" in db.run("promote", "shop-old", "--replace", "shop", "--force")
     db.run("start", "shop-old-2")
     assert [db.query(each, ORDERS) for each in ("shop", "shop-old-2")] == ["3", "1,2,20"]
 
@@ -145,18 +154,18 @@ def test_database_upgrade_keeps_old_version_usable_after_kill(node: SwarmNode, d
     assert "wiki-v18" not in db.list()
     db.query("wiki", "drop table blocker", "insert into orders values (2)")
 
-    with paused_nodes(node), db.killed_afterward(*upgrade):
-        wait_until(
-            lambda: db.list().get("wiki-v18", {}).get("state", "stopped") != "stopped", "the copy starts", timeout_s=90
-        )
-    assert "the upgrade of wiki is unfinished" in db.run("ls")
-    db.run("start", "wiki")
+    with paused_nodes(node):
+        db.kill_at("upgrading a copy", *upgrade)
+        assert "upgrade of database wiki" in db.run("start", "wiki", fails=True)
+        assert "is in progress" in db.run("promote", "wiki-v18", "--replace", "wiki", "--force", fails=True)
+        with node.client() as client:
+            client.operations.cancel(client.operations.list()[-1].id)
+    assert wait_for_operation(node) is OperationState.FAILED
+    assert not list_objects(node, "wiki-v18")
     db.query("wiki", "insert into orders values (3)")
-    assert "has run since" in db.run(*upgrade, fails=True)
-    assert "unfinished upgrade" in db.run("promote", "wiki-v18", "--replace", "wiki", "--force", fails=True)
-    db.remove("wiki-v18")
 
-    assert "stopped database wiki-old\n" in db.run(*upgrade)
+    db.kill_at("upgrading a copy", *upgrade)
+    assert wait_for_operation(node) is OperationState.SUCCEEDED
     assert db.read("url", "wiki") == url
     assert db.query("wiki", "show server_version", ORDERS, "select '[1]'::vector").split()[1:] == ["1,2,3", "[1]"]
     assert db.query("wiki", "show server_version").startswith("18.")
