@@ -1,4 +1,4 @@
-"""The routes behind the dashboard's Databases page. Changes run as ``swarmctl db`` commands in the background.
+"""The routes behind the dashboard's Databases page. Changes are stored operations, which the leader runs.
 
 The workflows are loaded on demand, because most web processes never need them, and they import other features.
 """
@@ -17,7 +17,7 @@ from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, PermissionDenied, Unavailable
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.context import CallbackReporter, Context, ProgressReporter
 from swarmbus.spec.json import BadRequest, read_object_strictly
 from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest
 from swarmbus.web.shell.commands import validate_name
@@ -25,34 +25,32 @@ from swarmbus.web.shell.context import HandlerContext, json_response, read_json_
 from swarmbus.web.shell.web_part import Route, WebPart
 
 STATUS_TIMEOUT_S: Final = 8.0
+_SHOWN_KINDS: Final = frozenset({"database.restore", "database.promote", "database.upgrade"})
 _ENGINES: Final = tuple(f"{engine}:{each}" for engine, versions in ENGINE_VERSIONS.items() for each in versions)
 
 
 class DatabaseHandlers:
     def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
         self._context = context
-        self._commands = BackgroundCommands(
-            partial(context.commands.start_swarmctl, context.client),
-            owner,
-            context.clock,
-            context.ids,
-            context.running_operations,
-        )
+        self._commands = BackgroundCommands(owner, context.clock, context.ids, context.running_operations)
 
-    def _create_workflow_context(self) -> Context:
-        return Context(self._context.client, CallbackReporter(None), self._context.clock)
+    def _create_workflow_context(self, output: ProgressReporter | None = None) -> Context:
+        return Context(self._context.client, output or CallbackReporter(None), self._context.clock)
 
     async def list(self, request: web.Request) -> web.StreamResponse:
         """Return the output of ``db ls --json``, or null if that is unknown, and the caller's operations."""
+        from swarmbus.features.databases.workflows.operations import list_operations  # noqa: PLC0415 - see the module's docstring
         from swarmbus.features.databases.workflows.status import fetch_statuses  # noqa: PLC0415 - see the module's docstring
 
         self._context.require_write_access(request, "databases")
-        # Read these first, so that the databases are never older than an outcome.
-        operations = self._commands.list(self._context.require_caller(request))
-        statuses, problem = None, ""
+        caller, context = self._context.require_caller(request), self._create_workflow_context()
+        operations, statuses, problem = self._commands.list(caller), None, ""
         try:
             async with asyncio.timeout(STATUS_TIMEOUT_S):
-                statuses = await fetch_statuses(self._create_workflow_context())
+                # Read these first, so that the databases are never older than an outcome.
+                stored = [each for each in await list_operations(context) if each.kind in _SHOWN_KINDS]
+                operations = self._commands.list(caller, stored)
+                statuses = await fetch_statuses(context)
         except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition) as error:
             problem = str(error) or "the cluster's leader is not responding"
         defaults = {"engines": _ENGINES, "history_days": HISTORY_DAYS}
@@ -93,9 +91,12 @@ class DatabaseHandlers:
         if is_preview:
             return json_response({"effects": preview.effects, "warnings": preview.warnings})
         command = CommandRequest(
-            title=preview.title, arguments=preview.arguments, subjects=preview.subjects, skips_prompt=verb == "promote"
+            title=preview.title, arguments=preview.arguments, subjects=preview.subjects, kind=f"database.{verb}"
         )
-        return json_response(self._commands.start(caller, command), status=202)
+        started = self._commands.start(
+            caller, command, lambda output: preview.run(self._create_workflow_context(output))
+        )
+        return json_response(started, status=202)
 
 
 def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ...]:

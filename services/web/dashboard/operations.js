@@ -1,6 +1,6 @@
 // Shows the commands that the server runs in the background: their progress, their outcome, and how to finish them.
-// Only the server that runs a command reports it. That server can stop, and a published dashboard has several. So the
-// browser remembers each running command, and shows its outcome as unknown while no server reports it.
+// Only the server that runs a command reports it, and any other reports its stored operation once that exists. So the
+// browser remembers each running command, and shows its outcome as unknown while no server reports either.
 
 import { button, el, statusIcon, withInlineCode } from "./dom.js";
 import { copyBox, requestRender } from "./lists.js";
@@ -18,7 +18,7 @@ const STATES = {
   unknown: ["warn", "outcome unknown"],
 };
 const ADVICE = {
-  interrupted: "No data is lost, and the cluster may have continued the work. To finish it, run this command:",
+  interrupted: "No data is lost, and the cluster may have continued the work. To follow it, run this command:",
   unknown:
     "The dashboard's server no longer reports this operation, and may have stopped. No data is lost. " +
     "Check the result below. If the work is unfinished, run this command:",
@@ -50,6 +50,10 @@ export function recordOperations(reported, isStopped = false) {
   const { known, dismissed } = recall();
   isServerStopped = isStopped;
   checkedAt = Date.now() / 1000;
+  const isSameWork = (a, b) =>
+    a.subjects.some((name) => b.subjects.includes(name)) && (b.state === "running" || b.ended_at >= a.started_at);
+  for (const each of known.values())
+    if (each.state === "running" && reported.some((other) => isSameWork(each, other))) known.delete(each.id);
   for (const each of reported) if (!dismissed.includes(each.id)) known.set(each.id, { ...each, seenAt: checkedAt });
   save();
 }

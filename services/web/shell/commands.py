@@ -50,7 +50,7 @@ class CommandRunner:
         async with self._queue.take_turn(caller):
             return await self._run_swarmctl(client, arguments, file)
 
-    async def start_swarmctl(self, client: Client, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
+    async def _start_swarmctl(self, client: Client, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
         """Start a command in the caller's name, without any limit. It prints a ``CommandResult``."""
         return await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", _COMMAND, "--socket", os.path.abspath(client.socket),  # noqa: ASYNC240 - doesn't access the file system
@@ -65,7 +65,7 @@ class CommandRunner:
 
     async def _run_swarmctl(self, client: Client, arguments: tuple[str, ...], file: str) -> str:
         """Return the output of ``swarmctl``, with its warnings first. Raises BadRequest with its error message."""
-        process = await self.start_swarmctl(client, arguments)
+        process = await self._start_swarmctl(client, arguments)
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 stdout, stderr = await process.communicate(file.encode())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -169,9 +168,8 @@ def check_interrupted_restore(site: Site, browser: Browser) -> None:
         expect(page.locator("#database-shop-restored")).to_be_visible(timeout=LONG_MS)
     site.cluster.swarmctl("node", "update", "--availability", "active", "n1")
     with site.open(browser) as page:
-        page.locator("#database-shop-restored").click()
-        command = page.locator("#panel code").filter(has_text="db restore").text_content()
-    site.databases.run(*shlex.split(command or "")[2:])
+        newest = page.locator("#place .operation").first
+        expect(newest).to_contain_text("Restore of shop as database shop-restored: finished", timeout=LONG_MS)
     assert site.databases.query("shop-restored", ROWS) == "1,2,3"
 
 
@@ -217,7 +215,8 @@ def test_creation_outlasts_session_and_is_visible_only_to_its_user_and_admins(si
 
     wait_until(lambda: read("other_user")["operations"][0]["state"] != "running", "the command has ended", 180)
     assert read("other_user")["operations"][0]["state"] == "succeeded", read("other_user")["operations"]
-    assert [len(read(user)["operations"]) for user in ("viewer", "operator", "admin")] == [0, 0, 1]
+    listed = (read(user)["operations"] for user in ("viewer", "operator", "admin"))
+    assert [sum("other_cache" in x["subjects"] for x in each) for each in listed] == [0, 0, 1]
     wait_until(lambda: read("other_user")["databases"][0].get("connections_max"), "the server has reported", 60)
     (created,) = read("other_user")["databases"]
     assert (created["attached"], created["connections"], created["definition"]["is_confined"]) == (["other"], 0, True)

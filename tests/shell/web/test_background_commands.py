@@ -1,56 +1,54 @@
-"""Tests the dashboard's background commands, with a subprocess that plays ``swarmctl``."""
+"""Tests the dashboard's background commands."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import IN_NAME_OF
-from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, ResourceExhausted, Unavailable
 from swarmbus.kit.messages.control import CallerInfo
+from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.stored_operations import OperationScope, StoredOperation
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.context import ProgressReporter
 from swarmbus.spec.json import Json
 from swarmbus.web.shell import background_commands
-from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest
+from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest, Work
 from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.running import run_async
 from tests.support.waiting import scaled
 
 OLGA = CallerInfo(name="olga", role=UserRole.OPERATOR, public_key=b"olga's key")
 ADMIN = CallerInfo()
-WAIT = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN); import os; os.write(2, b'waiting'); signal.pause()"
 
 
-def exit_with(code: int) -> str:
-    return f"import json; print(json.dumps(dict(exit_code={code:d}, output='the result')))"
+async def wait(output: ProgressReporter) -> str:
+    output.print_to_stderr("waiting")
+    return await asyncio.Future()
+
+
+async def succeed(output: ProgressReporter) -> str:
+    output.print_to_stderr("x" * 200000 + "end")
+    return IN_NAME_OF.get().decode()
 
 
 class Server:
     def __init__(self) -> None:
         self.owner = TaskOwner("test")
-        self.commands = BackgroundCommands(self._start_process, self.owner, SystemClock(), SeededIds(1))
-        self.processes: list[asyncio.subprocess.Process] = []
-        self.identities: list[bytes] = []
+        self.commands = BackgroundCommands(self.owner, SystemClock(), SeededIds(1))
 
-    async def _start_process(self, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
-        self.identities.append(IN_NAME_OF.get())
-        pipe = asyncio.subprocess.PIPE
-        command = (sys.executable, "-S", "-c", *arguments)
-        self.processes.append(await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe))
-        return self.processes[-1]
+    def start(self, work: Work, caller: CallerInfo = OLGA, subject: str = "db") -> None:
+        self.commands.start(caller, CommandRequest(title="Test", arguments=(), subjects=(subject,), kind="test"), work)
 
-    def start(self, script: str, caller: CallerInfo = OLGA, subject: str = "db") -> None:
-        self.commands.start(caller, CommandRequest(title="Test", arguments=(script,), subjects=(subject,)))
-
-    async def finish(self, script: str) -> Json:
-        self.start(script)
+    async def finish(self, work: Work) -> Json:
+        self.start(work)
         await self.owner.wait(scaled(60))
         return self.commands.list(OLGA)[0]
 
@@ -60,31 +58,36 @@ def play(scenario: Callable[[Server], Awaitable[None]]) -> None:
         server = Server()
         async with server.owner:
             await scenario(server)
-        assert all(each.returncode is not None for each in server.processes)
 
     run_async(run())
 
 
-@pytest.fixture(autouse=True)
-def stop_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background_commands, "STOP_WAIT_S", 0.05)
-
-
 @pytest.mark.parametrize(
-    ("script", "state"),
+    ("error", "state"),
     [
-        (exit_with(CommandExitCode.OK), "succeeded"),
-        (exit_with(CommandExitCode.FAILED), "failed"),
-        (exit_with(CommandExitCode.DENIED), "failed"),
-        (exit_with(CommandExitCode.UNAVAILABLE), "interrupted"),
-        (exit_with(CommandExitCode.TIMED_OUT), "interrupted"),
-        (exit_with(CommandExitCode.INTERRUPTED), "interrupted"),
-        ("pass", "interrupted"),
+        (None, "succeeded"),
+        (FailedPrecondition("no backup"), "failed"),
+        (PermissionDenied("ask an admin"), "failed"),
+        (Unavailable("no leader"), "interrupted"),
+        (TimeoutError(), "interrupted"),
+        (ValueError("a bug"), "interrupted"),
     ],
 )
-def test_only_reported_success_counts_as_success(script: str, state: str) -> None:
+def test_only_reported_success_counts_as_success(error: Exception | None, state: str) -> None:
     async def scenario(server: Server) -> None:
-        assert (await server.finish(script))["state"] == state
+        assert (await server.finish(AsyncMock(side_effect=error, return_value="")))["state"] == state
+
+    play(scenario)
+
+
+def test_stored_operation_appears_unless_command_follows_it() -> None:
+    async def scenario(server: Server) -> None:
+        scope = OperationScope(title="restore of db", subjects=("db",))
+        stored = [StoredOperation(id=ResourceId("a1"), kind="test", scope=scope, started_at=SystemClock().wall() + 600)]
+        (listed,) = server.commands.list(OLGA, stored)
+        assert (listed["title"], listed["state"]) == ("Restore of db", "running")
+        server.start(wait)
+        assert [each["title"] for each in server.commands.list(OLGA, stored)] == ["Test"]
 
     play(scenario)
 
@@ -92,18 +95,17 @@ def test_only_reported_success_counts_as_success(script: str, state: str) -> Non
 def test_command_runs_in_name_of_user_and_not_of_session() -> None:
     async def scenario(server: Server) -> None:
         IN_NAME_OF.set(b"a session")
-        await server.finish(exit_with(0))
+        assert (await server.finish(succeed))["result"] == OLGA.public_key.decode()
         assert IN_NAME_OF.get() == b"a session"
         IN_NAME_OF.set(b"")  # A local dashboard's connection can't name a user.
-        await server.finish(exit_with(0))
-        assert server.identities == [OLGA.public_key, b""]
+        assert (await server.finish(succeed))["result"] == ""
 
     play(scenario)
 
 
 def test_only_owner_and_admins_see_command() -> None:
     async def scenario(server: Server) -> None:
-        await server.finish(exit_with(0))
+        await server.finish(succeed)
         callers = (OLGA, ADMIN, replace(OLGA, name="oscar"), replace(OLGA, public_key=b"a later user with her name"))
         assert [len(server.commands.list(each)) for each in callers] == [1, 1, 0, 0]
 
@@ -113,13 +115,13 @@ def test_only_owner_and_admins_see_command() -> None:
 def test_user_can_neither_repeat_running_command_nor_take_every_slot() -> None:
     async def scenario(server: Server) -> None:
         for name in "abc":
-            server.start(WAIT, subject=name)
+            server.start(wait, subject=name)
         with pytest.raises(FailedPrecondition, match="still running"):
-            server.start(WAIT, subject="a")
+            server.start(wait, subject="a")
         with pytest.raises(ResourceExhausted):
-            server.start(WAIT, subject="d")
-        server.start(WAIT, replace(OLGA, name="oscar"))
-        server.start(WAIT, ADMIN, subject="a")
+            server.start(wait, subject="d")
+        server.start(wait, replace(OLGA, name="oscar"))
+        server.start(wait, ADMIN, subject="a")
 
     play(scenario)
 
@@ -127,24 +129,24 @@ def test_user_can_neither_repeat_running_command_nor_take_every_slot() -> None:
 def test_output_and_history_are_bounded() -> None:
     async def scenario(server: Server) -> None:
         for _ in range(background_commands.FINISHED_MAX + 1):
-            last = await server.finish(f"import sys; sys.stderr.write('x' * 200000 + 'end'); {exit_with(0)}")
+            last = await server.finish(succeed)
         assert (len(last["progress"]), last["progress"][-3:]) == (background_commands.OUTPUT_BYTES_MAX, "end")
         assert len(server.commands.list(OLGA)) == background_commands.FINISHED_MAX
 
     play(scenario)
 
 
-def test_command_is_killed_at_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_is_stopped_at_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(server: Server) -> None:
-        assert (await server.finish(WAIT))["state"] == "interrupted"
+        assert (await server.finish(wait))["state"] == "interrupted"
 
     monkeypatch.setattr(background_commands, "TIMEOUT_S", 0.5)
     play(scenario)
 
 
-def test_progress_appears_while_command_runs_and_stopping_server_kills_it() -> None:
+def test_progress_appears_while_command_runs_and_stopping_server_interrupts_it() -> None:
     async def scenario(server: Server) -> None:
-        server.start(WAIT)
+        server.start(wait)
         while server.commands.list(OLGA)[0]["progress"] != "waiting":
             await server.owner.wait(0.01)
         await server.owner.close()

@@ -1,17 +1,18 @@
-"""Checks and describes a creation, a restore, or a promotion, and builds its ``swarmctl`` command. Nothing is changed.
+"""Checks and describes a creation, a restore, or a promotion for the dashboard. Only ``Preview.run`` changes anything.
 
-The command repeats every check, so these only report errors early, and reject a request from an outdated page.
+It repeats every check, so these only report errors early, and reject a request from an outdated page.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 from swarmbus.features.databases.records import Engine
-from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore_sources
+from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore, restore_sources
 from swarmbus.features.databases.workflows.status import DatabaseStatus
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -30,7 +31,8 @@ class Preview(NamedTuple):
     subjects: tuple[str, ...]
     """The databases that the command changes."""
     effects: tuple[str, ...]
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[str, ...]
+    run: Callable[[Context], Awaitable[str]]
 
 
 async def preview_creation(context: Context, name: str, *, engine: str, is_ha: bool, app: str) -> Preview:
@@ -58,7 +60,19 @@ async def preview_creation(context: Context, name: str, *, engine: str, is_ha: b
         effects.append(f"Then {app} gets its URL, which restarts the services that receive it.")
     flags = (*(("--ha=true",) if is_ha else ()), *((f"--attach={app}",) if app else ()))
     arguments = ("db", "create", name, f"--engine={engine}", *flags)
-    return Preview(f"Create {name}", arguments, (name,), tuple(effects), tuple(warnings))
+
+    async def run(context: Context) -> str:
+        database = await management.run_creation(context, name, engine, stack, settings)
+        await management.finish_change(context, database, needs_all_members=True)
+        try:
+            if app:
+                await attachments.attach_database(context, name, app)
+        except SwarmError as error:
+            error.add_note(f"database {name} was created; to attach it, run `swarmctl db attach {name} {app}`")
+            raise
+        return f"{name} is ready"
+
+    return Preview(f"Create {name}", arguments, (name,), tuple(effects), tuple(warnings), run)
 
 
 async def preview_restore(context: Context, name: str, *, source: SeenDatabase, at: int) -> Preview:
@@ -84,7 +98,13 @@ async def preview_restore(context: Context, name: str, *, source: SeenDatabase, 
     moment = datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     arguments = ("db", "restore", source.name, f"--as={name}", f"--at={moment}")
     warnings = (unknown,) if is_postgres and not status.restorable else ()
-    return Preview(f"Restore {source.name} to {time} as {name}", arguments, (name,), effects, warnings)
+
+    async def run(context: Context) -> str:
+        request = restore.RestoreRequest(source=source.name, name=name, at=moment)
+        result = await restore.restore_database(context, request)
+        return result.describe()
+
+    return Preview(f"Restore {source.name} to {time} as {name}", arguments, (name,), effects, warnings, run)
 
 
 async def preview_promotion(context: Context, name: str, *, volume: str, replaced: SeenDatabase) -> Preview:
@@ -102,7 +122,16 @@ async def preview_promotion(context: Context, name: str, *, volume: str, replace
     users = ", ".join(status.attached) or "its clients"
     warnings = (f"Disconnects {users}. Any change that {name} lacks will no longer be in {old.name}.",)
     arguments = ("db", "promote", name, f"--replace={old.name}")
-    return Preview(f"Give {old.name} the data of {name}", arguments, (name, old.name), effects, warnings)
+
+    async def run(context: Context) -> str:
+        seen = (volume, replaced.data_volume)
+        retired = await promote.promote_database(context, name, old.name, force=True, seen=seen)
+        return (
+            f"the previous data is in the stopped database {retired}\n"
+            f"take a new cluster backup with `swarmctl backup create`, because an earlier one gives {old.name} that data"
+        )
+
+    return Preview(f"Give {old.name} the data of {name}", arguments, (name, old.name), effects, warnings, run)
 
 
 async def _fetch_unchanged(context: Context, seen: SeenDatabase) -> DatabaseStatus:

@@ -77,6 +77,11 @@ class RestoreResult(Value, frozen=True, kw_only=True):
     restored_to: float | None
     """The Unix time of the last transaction that was restored, or of Valkey's snapshot. None if it is unknown."""
 
+    def describe(self) -> str:
+        noun = "last transaction" if self.database.engine is Engine.POSTGRES else "snapshot"
+        position = "" if self.restored_to is None else f": its {noun} is from {format_timestamp(self.restored_to)}"
+        return f"{self.database.name} is ready{position}"
+
 
 class Restore(operations.Prepared, frozen=True, kw_only=True):
     """Without ``new``, the request can follow an active restore or fork, but changes nothing."""
