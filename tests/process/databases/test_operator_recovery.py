@@ -40,3 +40,7 @@ def test_operator_forks_and_upgrades_database_only_inside_own_stack(tmp_path: Pa
 
         admin.run("restore", "team_db-old", "--as", "inspected", "--stack", "")
         assert admin.list()["inspected"]["definition"]["is_confined"]
+
+        admin.run("fork", "team_db", "--as", "other_copy", "--stack", "other")
+        assert admin.query("other_copy", "select count(*) from orders") == "2"
+        assert "/source" not in node.swarmctl("service", "inspect", "other_copy")

@@ -114,10 +114,12 @@ async def _undo_change(context: Context, change: Change, journal: Journal[Databa
 
 
 async def _complete_objects(context: Context, database: Database, journal: Journal[Any]) -> None:
-    """Make the archiver and the backup job match a stored definition."""
+    """Make the archiver, the backup job, and the volumes match a stored definition."""
     try:
         await lifecycle.apply_database(context, database, base=database)
         await remote_backup.apply_backups(context, database)
+        if not database.is_stopped:
+            await availability.remove_former_members(context, database)
     except SwarmError as error:
         if not operations.is_lasting(error):
             raise
