@@ -43,7 +43,13 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import Op
 from swarmbus.kit.wire.codec import decode_strict
-from swarmbus.operations.stored.kinds import HELD_SUBJECTS, AnyOperationKind, Journal, load_operation_kinds
+from swarmbus.operations.stored.kinds import (
+    HELD_SUBJECTS,
+    STORED_JOURNAL,
+    AnyOperationKind,
+    Journal,
+    load_operation_kinds,
+)
 
 RETRY_MAX_S: Final = 30.0
 ATTEMPTS_MIN: Final = 3
@@ -278,6 +284,7 @@ class OperationRunner(LeaderRunner[str]):
         work = kind.run if operation.state is OperationState.RUNNING else kind.undo
         if work is None:
             return b""
+        STORED_JOURNAL.set(journal)
         HELD_SUBJECTS.set(frozenset(map(str.lower, scope.subjects)))
         timeout_s = operation.deadline - self._requests.now() if operation.can_be_undone else scope.timeout_s
         timed_out = errors.DeadlineExceeded(f"the {scope.title} timed out after {format_duration(scope.timeout_s)}")

@@ -50,6 +50,18 @@ class Journal(Generic[CheckpointT]):
             self.warnings.append(text)
 
 
+STORED_JOURNAL: ContextVar[Journal[Any] | None] = ContextVar("stored_journal", default=None)
+"""The journal of the operation that the current task runs on the leader."""
+
+
+def report_warning(context: Context, text: str) -> None:
+    """Print a warning. On the leader, store it with the operation instead, because no command may be following."""
+    if (journal := STORED_JOURNAL.get()) is None:
+        context.output.print_to_stderr(f"warning: {text}")
+    else:
+        journal.warn(text)
+
+
 @dataclass(frozen=True, kw_only=True)
 class OperationKind(Generic[ArgumentsT, CheckpointT, ResultT]):
     """A kind of stored operation. Its three types are stored, so they hold no secrets, and new fields need defaults.

@@ -110,10 +110,11 @@ class Cluster(MemorySwarm):
         async def run_on_leader(context: Context, kind: Any, arguments: Any, _journal: object) -> Any:
             with patch.object(runtimes, "_upload_runtimes", side_effect=AssertionError("the leader lacks a runtime")):
                 outcomes.append(await run_with_crash(context, kind, arguments, at_write=at_write, cancels=cancels))
-            return outcomes[0].result
+            raise EOFError  # The command has exited.
 
-        with patch.object(submission, "run_locally", run_on_leader):
+        with patch.object(submission, "run_locally", run_on_leader), pytest.raises(EOFError):
             self.run(command)
+        self.advance_time(30)
         return outcomes[0]
 
     def describe(self) -> dict[str, str]:
@@ -204,6 +205,7 @@ CASES = {
 }
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("cancels", [False, True], ids=["resumed", "canceled"])
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_operation_is_finished_or_undone_when_runner_dies_at_any_write(case: Case, cancels: bool) -> None:
@@ -253,7 +255,7 @@ def test_upgrade_is_undone_when_original_is_scaled_up_meanwhile(monkeypatch: pyt
 def test_command_finishes_marked_database_that_has_no_operation(command: Step, case: str) -> None:
     cluster = Cluster()
     cluster.run(*PROD)
-    with patch.object(operations, "wait_until_filled", side_effect=EOFError), pytest.raises(EOFError):
+    with patch.object(operations, "wait_until_filled", side_effect=InterruptedError), pytest.raises(InterruptedError):
         cluster.crash(command, 0)
     assert any(each.unfinished for each in cluster.databases.values())
     cluster.run(command)

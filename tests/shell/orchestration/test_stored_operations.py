@@ -33,7 +33,7 @@ from swarmbus.kit.model.stored_operations import (
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.progress import record_progress
 from swarmbus.operations.stored.submission import follow_operation, run_operation, submit_operation
 from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render, run
@@ -78,7 +78,7 @@ class Work:
 
     async def _run(self, context: Context, request: Request, journal: Journal[int]) -> str:
         before = journal.checkpoint
-        journal.warn("be careful")
+        report_warning(context, "be careful")
         await journal.save("waiting", 7, forward_only=request.forward_only)
         context.output.print_to_stderr("working")
         self.calls.append(("run", before))

@@ -10,21 +10,18 @@ import tempfile
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
-from swarmbus.features.databases.records import Engine, RemoteBackup
+from swarmbus.features.databases.records import RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.runtime.files import sync_directory
-
-if TYPE_CHECKING:
-    from swarmbus.features.databases.workflows.restore import RestoreResult
 
 STREAM: Final = "-"
 CHUNK_BYTES: Final = 1 << 20
@@ -74,7 +71,7 @@ async def _restore(context: Context, flags: argparse.Namespace) -> None:
     request = RestoreRequest(
         source=flags.name, name=flags.new, at=flags.at, remote=remote, instance=flags.instance or "", stack=flags.stack
     )
-    _print_restored(context, await restore_database(context, request))
+    context.output.print_line((await restore_database(context, request)).describe())
     if remote is None:
         hint = await _suggest_promotion(context, flags.new, flags.name)
     else:
@@ -91,14 +88,6 @@ async def _suggest_promotion(context: Context, name: str, source: str) -> str:
     return f"to give its data to the applications of {target}, run `swarmctl db promote {name} --replace {target}`"
 
 
-def _print_restored(context: Context, result: RestoreResult) -> None:
-    database, position = result.database, ""
-    if result.restored_to is not None:
-        noun = "last transaction" if database.engine is Engine.POSTGRES else "snapshot"
-        position = f": its {noun} is from {format_timestamp(result.restored_to)}"
-    context.output.print_line(f"{database.name} is ready{position}")
-
-
 def _add_fork_arguments(parser: CommandParser) -> None:
     _add_copy_arguments(parser)
     parser.add_argument("--ttl", metavar="DURATION", help="delete the fork and its data after this time, such as 3d")
@@ -113,7 +102,7 @@ async def _fork(context: Context, flags: argparse.Namespace) -> None:
     result = await fork_database(
         context, RestoreRequest(source=flags.name, name=flags.new, stack=flags.stack, ttl_s=ttl_s)
     )
-    _print_restored(context, result)
+    context.output.print_line(result.describe())
     if result.database.expires_at is not None:
         context.output.print_to_stderr(
             f"{flags.new} and its data are deleted at {format_timestamp(result.database.expires_at)}"

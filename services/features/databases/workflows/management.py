@@ -33,6 +33,7 @@ from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
+from swarmbus.operations.stored.kinds import report_warning
 
 _ENGINE_NAMES: Final = {"postgres": Engine.POSTGRES, "postgresql": Engine.POSTGRES, "valkey": Engine.VALKEY}
 _READ_PASSWORD: Final = (
@@ -134,12 +135,11 @@ async def run_update(
     database = settings.apply(existing)
     await check_settings(context, database, existing)
     if database.history_days < existing.history_days:
-        context.output.print_to_stderr(
-            f"warning: backups older than {format_count(database.history_days, 'day')} will be deleted"
-        )
+        report_warning(context, f"backups older than {format_count(database.history_days, 'day')} will be deleted")
     if existing.declared_as and database != existing:
-        context.output.print_to_stderr(
-            f"warning: the file of stack {existing.stack} declares {name}, so its next deployment can revert this change"
+        report_warning(
+            context,
+            f"the file of stack {existing.stack} declares {name}, so its next deployment can revert this change",
         )
     # A new alias or library restarts the server, which a user who changes only a setting doesn't expect.
     server = await context.client.services.get(existing.name)
@@ -153,7 +153,7 @@ async def run_update(
         )
     change = Change(database=database, base=existing, refreshes_runtime=refreshes, allows_downgrade=allows_downgrade)
     if settings.is_highly_available is None and (obstacle := await describe_conversion_obstacle(context, database)):
-        context.output.print_to_stderr(f"warning: {obstacle}")
+        report_warning(context, obstacle)
         return await store_change(context, change)
     try:
         async with asyncio.timeout(timeout_s if definitions.is_converting(database) else None):
@@ -177,7 +177,7 @@ async def finish_conversion(context: Context, name: str) -> None:
     """Give a database its standbys, or remove them, if an operation has left it otherwise than the user chose."""
     database = await lifecycle.get_database(context, name)
     if obstacle := await describe_conversion_obstacle(context, database):
-        context.output.print_to_stderr(f"warning: {obstacle}")
+        report_warning(context, obstacle)
     elif definitions.is_converting(database):
         try:
             await finish_change(context, await availability.apply_change(context, database, database))
@@ -235,7 +235,7 @@ async def _warn_of_archive_outage(context: Context, database: Database) -> bool:
     """Return whether a highly available database's archive is unavailable, as it is if it shares a member's node."""
     volume = database.instance.archive_volume
     if outage := database.instance.generation and await lifecycle.describe_member_outage(context, volume):
-        context.output.print_to_stderr(f"warning: {database.name} is not backed up, because {outage}")
+        report_warning(context, f"{database.name} is not backed up, because {outage}")
     return bool(outage)
 
 
@@ -256,9 +256,10 @@ async def _wait_for_members(context: Context, database: Database, timeout_s: flo
     if needs_all:
         raise FailedPrecondition(f"database {name} lacks a member, because {outage}: run `swarmctl why {name}`")
     await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
-    context.output.print_to_stderr(
-        f"warning: {name} lacks a member, because {outage}; an update of its members may be unfinished: run "
-        f"`swarmctl why {name}`"
+    report_warning(
+        context,
+        f"{name} lacks a member, because {outage}; an update of its members may be unfinished: run "
+        f"`swarmctl why {name}`",
     )
 
 

@@ -38,7 +38,7 @@ from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import Context
-from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.submission import run_operation
 
 LAST_COPY_TIMEOUT_S: Final = 60.0
@@ -283,7 +283,7 @@ async def copy_before_replacement(context: Context, old: Database) -> None:
             await remote_backup.back_up_now(context, old)
     except (FailedPrecondition, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
-        context.output.print_to_stderr(f"warning: the remote copy lacks the last changes to {old.name}: {reason}")
+        report_warning(context, f"the remote copy lacks the last changes to {old.name}: {reason}")
 
 
 async def choose_unused_name(context: Context, source: Database, suffix: str) -> str:
@@ -347,7 +347,7 @@ def _select_constraints(context: Context, old: Database, nodes: list[Node]) -> t
         if node is None:
             satisfied.append(constraint)
         else:
-            context.output.print_to_stderr(
-                f"warning: removing the constraint {constraint} from {old.name}, because its data is now on {node.name}"
+            report_warning(
+                context, f"removing the constraint {constraint} from {old.name}, because its data is now on {node.name}"
             )
     return tuple(satisfied)

@@ -68,6 +68,7 @@ from swarmbus.operations import system_services
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.scaling import with_forced_update
+from swarmbus.operations.stored.kinds import report_warning
 
 SCHEDULE: Final = "*/5 * * * *"
 VALKEY_SCHEDULE: Final = "0 * * * *"
@@ -148,7 +149,9 @@ async def probe_destination(context: Context, database: Database, existing: Data
     try:
         await run_temporary_task(context, spec, (*records.PROBE, source.repository, *where), f"back up to {remote.to}")
     except UnknownCommand:
-        _warn(context, f"a node is too old to test {remote.to}: run `swarmctl db backup {database.name}` afterward")
+        report_warning(
+            context, f"a node is too old to test {remote.to}: run `swarmctl db backup {database.name}` afterward"
+        )
     except FailedPrecondition as error:
         if not had_key:  # The new key would keep the user from storing that of an existing repository.
             with suppress(SwarmError):
@@ -172,7 +175,7 @@ async def apply_backups(context: Context, database: Database) -> None:
         return
     if await context.get_role() is not UserRole.ADMIN:
         if database.engine is Engine.VALKEY and database.remote_backup is None and not database.is_stopped:
-            _warn(
+            report_warning(
                 context,
                 f"only an admin can schedule the backups of {database.name}, with `swarmctl db backup {database.name}`",
             )
@@ -192,7 +195,7 @@ async def remove_backups(context: Context, name: str) -> None:
     """Remove the backup job of a database. Its snapshots remain."""
     for job in _list_jobs(await context.client.services.list(), name):
         if await context.get_role() is not UserRole.ADMIN:
-            _warn(context, f"the backup job remains: ask an admin to run `swarmctl service rm {job.name}`")
+            report_warning(context, f"the backup job remains: ask an admin to run `swarmctl service rm {job.name}`")
             continue
         with suppress(NotFound):
             await context.client.services.remove(job.id)
@@ -207,7 +210,7 @@ async def start_first_backup(context: Context, database: Database) -> None:
     try:
         await context.client.services.update(job.id, with_forced_update)
     except SwarmError as error:
-        _warn(context, f"cannot start the first backup ({error}): run `swarmctl db backup {database.name}`")
+        report_warning(context, f"cannot start the first backup ({error}): run `swarmctl db backup {database.name}`")
 
 
 async def wait_for_backup(context: Context, database: Database) -> None:
@@ -255,7 +258,7 @@ async def back_up_now(context: Context, database: Database) -> bool:
     if not status.saved:
         raise FailedPrecondition(f"cannot copy the archive of {database.name}: it has no complete base backup yet")
     if status.error:
-        _warn(context, f"{status.error}: see `swarmctl why`")
+        report_warning(context, f"{status.error}: see `swarmctl why`")
     return True
 
 
@@ -266,7 +269,9 @@ async def reveal_branch(context: Context, database: Database) -> None:
             await back_up_now(context, database)
     except (SwarmError, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
-        _warn(context, f"cannot check whether the disk with the archive of {database.name} was rolled back: {reason}")
+        report_warning(
+            context, f"cannot check whether the disk with the archive of {database.name} was rolled back: {reason}"
+        )
 
 
 async def list_job_histories(context: Context, name: str) -> set[str]:
@@ -298,7 +303,7 @@ async def find_copies(
             if _MISSING_REPOSITORY not in str(error):
                 if is_current:
                     raise
-                _warn(context, f"the restore may miss a later backup: {error}")
+                report_warning(context, f"the restore may miss a later backup: {error}")
             continue
         # An operator can write the former name, so it must not give access to another instance's snapshots.
         is_own = repository.belongs_to(database.name)
@@ -419,7 +424,7 @@ async def download_copy(context: Context, download: Download, volume: str, const
         raise FailedPrecondition(f"cannot download from {repository.to}: {' '.join(lines) or error}") from None
     await restore.wait_for_volume(context, key, restored.node_id)
     if restored.warning:
-        _warn(context, restored.warning)
+        report_warning(context, restored.warning)
 
 
 async def download_archive(context: Context, database: Database, volume: str, node_ids: Sequence[NodeId]) -> bool:
@@ -540,7 +545,7 @@ async def _apply_job(
     interval = "hour" if is_default else "five minutes"
     context.output.print_to_stderr(f"{job.name} copies the backups of {database.name} to {remote.to} every {interval}")
     if not isinstance(destination, destinations.NodeDestination):
-        context.output.print_to_stderr("a new cluster needs the output of `swarmctl volume key` to read them: save it")
+        report_warning(context, "a new cluster needs the output of `swarmctl volume key` to read the backups: save it")
     return job
 
 
@@ -597,7 +602,7 @@ async def _choose_valkey_destination(context: Context, database: Database, known
         raise FailedPrecondition(f"cannot back up {database.name}: no node is available")
     node = min(usable, key=lambda each: (each.id in own, _name_store(each) not in stores, each.name))
     if node.id in own:
-        _warn(
+        report_warning(
             context, f"the backups of {database.name} are on its own host, so they don't survive the loss of that host"
         )
     return _name_store(node)
@@ -615,7 +620,7 @@ async def _ensure_job_image(context: Context, database: Database, job: Service) 
     try:
         return await upload_job_runtime(context, database)
     except SwarmError as error:
-        _warn(context, f"cannot upload the runtime of {job.name}: {error}")
+        report_warning(context, f"cannot upload the runtime of {job.name}: {error}")
         return job.spec.task.container.image
 
 
@@ -647,7 +652,3 @@ def _read_destination(job: Service) -> RemoteBackup:
 def _get_copied_volume(job: Service) -> str:
     assert job.spec.task.copies is not None, "a backup job copies a volume"
     return job.spec.task.copies.name
-
-
-def _warn(context: Context, text: str) -> None:
-    context.output.print_to_stderr(f"warning: {text}")

@@ -46,7 +46,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
-from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.submission import run_operation
 
 RELEASE_WAIT_S: Final = 30.0
@@ -234,18 +234,20 @@ async def remove_volume(context: Context, name: str) -> None:
         await _retry(context, partial(context.client.volumes.remove_local, f"node/{name}", node_id, force=is_abandoned))
         if node_id not in ready:
             node = get_node_display_name(node_id, nodes)
-            context.output.print_to_stderr(
-                f"warning: node {node} is down, so it still has the files of volume {name}; if it returns, run "
-                f"`swarmctl volume rm --node {node} {name}`"
+            report_warning(
+                context,
+                f"node {node} is down, so it still has the files of volume {name}; if it returns, run "
+                f"`swarmctl volume rm --node {node} {name}`",
             )
 
 
 async def remove_unless_used(context: Context, obj: Secret | Network) -> None:
     client, noun = context.client, "secret" if isinstance(obj, Secret) else "network"
     if users := _list_users(await client.services.list(), obj):
-        context.output.print_to_stderr(
-            f"warning: {noun} {obj.name} remains, because {', '.join(users)} still has it; after you change that, run "
-            f"`swarmctl {noun} rm {obj.name}`"
+        report_warning(
+            context,
+            f"{noun} {obj.name} remains, because {', '.join(users)} still has it; after you change that, run "
+            f"`swarmctl {noun} rm {obj.name}`",
         )
         return
     await _retry(context, partial(client.secrets.remove if isinstance(obj, Secret) else client.networks.remove, obj.id))

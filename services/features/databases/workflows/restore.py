@@ -49,7 +49,7 @@ from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
-from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.submission import run_operation
 
 STATUS_WAIT_S: Final = 10.0
@@ -331,7 +331,7 @@ async def _read_restored_time(context: Context, new: Database) -> float | None:
             if output is not None and (at := task_output.parse_restored_time(output, new.name)) is not None:
                 return at
         except FailedPrecondition as error:  # The server runs, so an error would only leave the restore unfinished.
-            context.output.print_to_stderr(f"warning: the time of the last restored transaction is unknown: {error}")
+            report_warning(context, f"the time of the last restored transaction is unknown: {error}")
             return None
         await asyncio.sleep(POLL_S)
     return None

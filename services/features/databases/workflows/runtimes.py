@@ -33,6 +33,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_runtime_image
 from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
+from swarmbus.operations.stored.kinds import report_warning
 
 _UPDATE_HINT: Final = "as an admin, run `swarmctl db update-engines`"
 
@@ -73,8 +74,8 @@ async def fetch_stored_locks(context: Context) -> StoredLocks:
                 if payload := payloads.get(name_stored_lock(engine, major)):
                     locks[engine, major] = msgspec.json.decode(payload, type=Lock)
             except msgspec.DecodeError:
-                context.output.print_to_stderr(
-                    f"warning: the stored lock of {engine}:{major} is unreadable, and is ignored: {_UPDATE_HINT}"
+                report_warning(
+                    context, f"the stored lock of {engine}:{major} is unreadable, and is ignored: {_UPDATE_HINT}"
                 )
     return locks
 
@@ -120,9 +121,10 @@ async def _describe_downgrade(context: Context, database: Database, service: Ser
 async def keeps_newer_runtime(context: Context, database: Database, server: Service) -> bool:
     """Return whether the lock would downgrade a server, and print a warning if so."""
     if lost := await _describe_downgrade(context, database, server):
-        context.output.print_to_stderr(
-            f"warning: {database.name} keeps its runtime, because the lock lacks {lost}: {_UPDATE_HINT}, or run "
-            f"`swarmctl db update {database.name} --allow-downgrade`"
+        report_warning(
+            context,
+            f"{database.name} keeps its runtime, because the lock lacks {lost}: {_UPDATE_HINT}, or run "
+            f"`swarmctl db update {database.name} --allow-downgrade`",
         )
     return bool(lost)
 
@@ -148,9 +150,9 @@ async def ensure_database_image(
         if volumes.intersection(definitions.list_mounted_volumes(service.spec)):
             lost.update(list_newer(read_image_versions(database.engine, service.spec.task.container.image), locked))
     if lost:
-        context.output.print_to_stderr(f"warning: {database.name} is downgraded from {' and '.join(sorted(lost))}")
+        report_warning(context, f"{database.name} is downgraded from {' and '.join(sorted(lost))}")
     if newer := list_newer(get_main_versions(database.engine, *read_lock(*runtimes[RUNTIME]).values()), locked):
-        context.output.print_to_stderr(f"warning: the stored lock lacks {' and '.join(newer)}: {_UPDATE_HINT}")
+        report_warning(context, f"the stored lock lacks {' and '.join(newer)}: {_UPDATE_HINT}")
     # Only a confined process can run an image from a stack's part of the store.
     return await ensure_runtime_image(context, runtimes, definitions.get_image_stack(database)), architectures
 
