@@ -21,6 +21,7 @@ from swarmbus.features.databases.workflows import (
     lifecycle,
     management,
     operations,
+    previews,
     promote,
     removal,
     restore,
@@ -30,7 +31,7 @@ from swarmbus.features.databases.workflows import (
 from swarmbus.features.databases.workflows.management import Settings
 from swarmbus.features.databases.workflows.restore import RestoreRequest
 from swarmbus.features.databases.workflows.restore_sources import RestoreSource
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId, ResourceId
 from swarmbus.kit.model.objects import LocalVolume, get_stack_name
@@ -149,6 +150,7 @@ def replace_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore, "_read_restored_time", AsyncMock(return_value=1.0))
     monkeypatch.setattr(runtimes, "_upload_runtimes", AsyncMock(return_value=IMAGE))
     monkeypatch.setattr(availability, "_has_every_commit", AsyncMock(return_value=True))
+    monkeypatch.setattr(lifecycle, "run_in_task", AsyncMock(return_value=b""))
     for name in ("wait_for_archiver", "_wait_for_primary", "find_server_task"):
         monkeypatch.setattr(lifecycle, name, AsyncMock())
 
@@ -281,3 +283,20 @@ def test_command_is_rejected_during_operation(case: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(operations, "list_operations", AsyncMock(return_value=(active,)))
     with pytest.raises(FailedPrecondition, match=r"upgrade of database prod is in progress\n.*operation wait a1"):
         Cluster().run(CASES[case].command)
+
+
+def test_dashboard_promotes_only_data_that_user_has_seen() -> None:
+    async def promote_twice(context: Context) -> None:
+        for name in ("prod", "copy"):
+            await (await previews.preview_creation(context, name, engine="postgres", is_ha=False, app="")).run(context)
+        volumes = {name: each.instance.data_volume for name, each in cluster.databases.items()}
+        seen = previews.SeenDatabase("prod", volumes["prod"])
+        preview = await previews.preview_promotion(context, "copy", volume=volumes["copy"], replaced=seen)
+        assert "prod-old" in await preview.run(context)
+        await create("copy")(context)
+        with pytest.raises(Conflict):
+            await preview.run(context)
+
+    cluster = Cluster()
+    cluster.run(promote_twice)
+    assert cluster.describe() == {"prod": "copy x1", "prod-old": "prod x0", "copy": "copy x1"}
