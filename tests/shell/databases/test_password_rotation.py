@@ -13,9 +13,10 @@ from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.features.databases.core import attaching, definitions
 from swarmbus.features.databases.core.rotation import get_password_id
 from swarmbus.features.databases.programs.server.configuration import TaskConfiguration
-from swarmbus.features.databases.records import Configuration
+from swarmbus.features.databases.records import Access, Configuration, Role
 from swarmbus.features.databases.task_contract import ConfigurationChange
 from swarmbus.features.databases.workflows import lifecycle, rotation
+from swarmbus.features.databases.workflows.changes import CHANGE, Change
 from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest
@@ -25,6 +26,7 @@ from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.context import Context
+from swarmbus.operations.stored.kinds import Journal
 from tests.shell.databases import test_database_conversions as conversions
 from tests.support.components.stored_operations import run_with_crash
 
@@ -145,3 +147,15 @@ def test_setting_is_stored_only_when_server_accepts_it() -> None:
         == {"timezone": "CET"}
     )
     assert cluster.list_running()[1].id == server
+
+
+@pytest.mark.parametrize("kind", [ROTATION, CHANGE], ids=["rotation", "update"])
+def test_undo_restores_configuration_when_change_was_applied_but_not_stored(kind) -> None:
+    cluster, journal = Cluster(), Journal()
+    stored = replace(DATABASE, roles={"analyst": Role(access=Access.READ, salt="1")})
+    cluster.store(stored)
+    arguments = RotationArguments(name="prod", role="analyst")
+    if kind is CHANGE:
+        arguments, journal.checkpoint = Change(database=DATABASE, base=stored), stored
+    cluster.operate(lambda context: kind.undo(context, arguments, journal))
+    assert cluster.applied.configuration.roles == stored.roles

@@ -11,8 +11,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.specs import build_configuration
 from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
 from swarmbus.features.databases.workflows import availability, lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.configuration import restore_configuration
 from swarmbus.features.databases.workflows.runtimes import Images, keeps_newer_runtime
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -110,6 +112,8 @@ async def _undo_change(context: Context, change: Change, journal: Journal[Databa
         current = members
     if replace(current, terms=before.terms) != before:
         journal.warn(f"{current.name} keeps the change, because its server already has it")
+    if build_configuration(change.database) != build_configuration(current):
+        await restore_configuration(context, current, journal)
     await _complete_objects(context, current, journal)
 
 

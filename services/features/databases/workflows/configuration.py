@@ -8,6 +8,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.context import Context
+from swarmbus.operations.stored.kinds import Journal
 
 
 def prepare_configuration(database: Database, current: Database | None) -> Database:
@@ -83,6 +85,15 @@ async def reconfigure(
     if is_missed and is_same_work(before.spec, after.spec):
         context.output.print_to_stderr(f"warning: restarting {new.name}, because one of its servers missed the change")
         await client.services.update(new.name, _with_restart)
+
+
+async def restore_configuration(context: Context, stored: Database, journal: Journal[Any]) -> None:
+    """Undo a change that the servers have accepted, but that a canceled operation hasn't stored."""
+    try:
+        if stored.is_reloadable:
+            await send_configuration(context, stored)
+    except FailedPrecondition as error:
+        journal.warn(f"{stored.name} may keep the change until it restarts: {error}")
 
 
 async def check_configuration(context: Context, name: str) -> None:

@@ -20,7 +20,7 @@ from swarmbus.features.databases.core import definitions, rotation, specs
 from swarmbus.features.databases.core.logins import PASSWORD_LENGTHS, SECOND_LOGIN, choose_login, hash_password
 from swarmbus.features.databases.records import APP_ROLE, MEMBERS, Database, Engine
 from swarmbus.features.databases.workflows import lifecycle
-from swarmbus.features.databases.workflows.configuration import reconfigure, send_configuration
+from swarmbus.features.databases.workflows.configuration import reconfigure, restore_configuration
 from swarmbus.features.databases.workflows.management import fetch_password, get_role
 from swarmbus.features.databases.workflows.operations import abandon_on_failure
 from swarmbus.kit.errors import FailedPrecondition, reject
@@ -85,14 +85,17 @@ async def _rotate(context: Context, arguments: RotationArguments, journal: Journ
 
 async def _undo(context: Context, arguments: RotationArguments, journal: Journal[str]) -> None:
     name = arguments.name
-    if journal.checkpoint is None or await lifecycle.find_database(context, name) is None:
+    if (database := await lifecycle.find_database(context, name)) is None:
+        return
+    if arguments.role in database.roles:
+        await restore_configuration(context, database, journal)
+    if journal.checkpoint is None:
         return
     with abandon_on_failure(journal):
         if await _finish(context, name, _UNDO_WAIT_S) == journal.checkpoint:
             journal.warn(f"{name} keeps the new password, because its services already had it")
         else:
-            # The servers get a password before its hash is stored.
-            await send_configuration(context, await lifecycle.get_database(context, name))
+            await restore_configuration(context, await lifecycle.get_database(context, name), journal)
 
 
 async def _check_server(context: Context, database: Database) -> None:
