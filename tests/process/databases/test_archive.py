@@ -411,6 +411,27 @@ def test_archive_does_not_grow_while_first_backup_keeps_failing() -> None:
         assert archiver.run_program("test-restore").startswith(b"restored and checked")
 
 
+def test_archiver_continues_older_copy_of_lost_archive_without_gap(lab: Lab) -> None:
+    lab.insert("copied")
+    lab.archiver.catch_up()
+    lab.archiver.stop()
+    copy = lab.choose_path()
+    subprocess.run(("cp", "-a", lab.archiver.volume, copy), check=True)
+    lab.archiver.start()
+    only_in_lost_archive = lab.insert("lost")
+    lab.switch_segments(2)
+    lab.archiver.catch_up()
+    lab.archiver.stop()
+    lab.insert("later")
+    lab.server.query_as_superuser("checkpoint")  # The slot no longer retains the WAL that follows the copy.
+    shutil.rmtree(lab.archiver.volume)
+    copy.rename(lab.archiver.volume)
+
+    lab.archiver.start().catch_up()
+    assert len(lab.archiver.describe().periods) == 1
+    assert lab.restore_rows(at=only_in_lost_archive) == ["copied", "lost"]
+
+
 def test_restic_snapshots_of_live_archive_are_restorable(lab: Lab) -> None:
     repository = make_task_directory(lab.choose_path())
 

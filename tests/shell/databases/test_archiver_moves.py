@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.local_volumes.requests import volume_to_remove
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archive_schedule import DAY_S
@@ -30,6 +31,7 @@ from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage
 from swarmbus.kit.messages.task_reports import StatusResult
+from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.workloads.task_reports import StatusReport
@@ -51,7 +53,7 @@ class Cluster(members.Cluster):
         super().__init__(database)
         self.archive_node = self.running(ARCHIVER)[0].node_id
         self.exec = AsyncMock(return_value=(0, b"", b""))
-        """Stands in for the programs, which these tasks don't run."""
+        """Replaces the programs, which these tasks don't run."""
         serving = next(each for each in self.running(NAME) if each.node_id != self.archive_node)
         self.server_node = serving.node_id
         if database.instance.generation:
@@ -155,6 +157,12 @@ def test_archiver_does_not_start_empty_when_its_node_is_removed(database: Databa
 def test_missing_archiver_has_clear_error() -> None:
     with pytest.raises(FailedPrecondition, match=r"no running archiver, because the volume \S+ is unavailable"):
         lose_archive().run(lambda context: lifecycle.find_archiver_task(context, SINGLE))
+
+
+def test_removal_of_lost_archive_does_not_suggest_empty_volume() -> None:
+    cluster = lose_archive()
+    with pytest.raises(FailedPrecondition, match="wait for the archiver to move"):
+        volume_to_remove(cluster.state, RemoveLocalVolumeRequest(name=REQUEST.volume, node=cluster.archive_node))
 
 
 def test_outdated_definition_keeps_moved_archive() -> None:

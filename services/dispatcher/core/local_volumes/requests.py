@@ -237,13 +237,13 @@ def _check_not_retained(view: StoreView, volume: LocalVolume) -> None:
     service, pinned = find_retaining_service(view.services.values(), key), view.find_pinned_volume(key)
     if service is None or (pinned is not None and pinned.id != volume.id and is_removable(view, pinned)):
         return
-    if volume.moved_to is not None and (owner := find_volume_owner(view, key)) is not None and owner.is_replicated:
+    owner = find_volume_owner(view, key)
+    if volume.moved_to is not None and owner is not None and owner.is_replicated:
         return
     remedy = ""
     if volume.kept and volume.held.made_at and not is_removable(view, volume):
-        remedy = (
-            f"if its data is lost, restore it, or start empty with `swarmctl volume pin --force {volume.name} NODE`"
-        )
+        start_empty = f"restore it, or start empty with `swarmctl volume pin --force {volume.name} NODE`"
+        remedy = f"if its data is lost, {start_empty if owner is None else owner.remedy.text}"
     raise build_retained_volume_error(volume.name, service, remedy)
 
 
