@@ -154,6 +154,27 @@ def test_archiver_does_not_start_empty_when_its_node_is_removed(database: Databa
     assert "archiver" not in cluster.list_issues()
 
 
+def test_waiting_archiver_task_does_not_start_empty_when_node_is_removed() -> None:
+    cluster = Cluster()
+    cluster.run(lambda context: context.client.services.scale(ARCHIVER, 0))
+    cluster.advance_time(60)
+    cluster.lose_node(cluster.archive_node)
+    cluster.run(lambda context: context.client.services.scale(ARCHIVER, 1))
+    cluster.advance_time(1)
+    cluster.force_removal(cluster.archive_node)
+    assert (cluster.running(ARCHIVER), cluster.list_due()) == ([], [(MOVE_KIND, REQUEST)])
+    cluster.move()
+    assert cluster.running(ARCHIVER)
+
+
+def test_move_leaves_database_to_its_users_when_server_fails_during_download() -> None:
+    assert NAME not in MOVE_ARCHIVER.describe(REQUEST).subjects
+    cluster = lose_archive()
+    cluster.exec.side_effect = [(0, b"", b""), Unavailable("the host has just failed")]
+    cluster.move()
+    assert (cluster.exec.call_count, cluster.archive) == (2, REQUEST.volume)
+
+
 def test_missing_archiver_has_clear_error() -> None:
     with pytest.raises(FailedPrecondition, match=r"no running archiver, because the volume \S+ is unavailable"):
         lose_archive().run(lambda context: lifecycle.find_archiver_task(context, SINGLE))

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, with_desired_state
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.archive_schedule import DAY_S
@@ -33,7 +34,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Node, Service
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.states import NodeState, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -131,7 +132,7 @@ def _must_wait(view: StoreView, name: str, kind: str, now: float) -> bool:
         each.state.is_active
         or (each.kind == kind and each.state is OperationState.FAILED and now < each.finished_at + RETRY_S[kind])
         for each in operations
-        if name in each.scope.subjects
+        if {name, definitions.get_archiver_name(name)} & {*each.scope.subjects}
     )
 
 
@@ -160,7 +161,11 @@ class RemovedArchiveLoop:
             if archive is not None and is_removed != _is_held(archiver) and (_can_move(view) or not is_removed):
                 spec = specs.with_archiver_held(archiver.spec, is_held=is_removed)
                 changed = replace(archiver, spec=spec, spec_version=next_spec_version(view, archiver))
-                steps.append(AtomicWriteStep(key=self.name, puts=(changed, *list_unstored_templates(view, changed))))
+                # A waiting task has the earlier constraints, and would be scheduled in this pass.
+                tasks = (x for x in view.tasks_of_service(archiver.id).values() if x.status.state <= TaskState.PENDING)
+                waiting = (with_desired_state(each, TaskState.REMOVE) for each in tasks if is_task_active(each))
+                puts = (changed, *list_unstored_templates(view, changed), *waiting)
+                steps.append(AtomicWriteStep(key=self.name, puts=puts))
         return ReconcilePlan(steps=steps)
 
 

@@ -3,6 +3,8 @@
 They run in the cluster's name, by the rules in ``core/archiver_moves.py``. The new archive starts as the newest remote
 copy. The archiver treats that like its own archive after a long stop: it checks that the server continues it, and
 streams the retained WAL, or records a gap and takes a base backup.
+
+The download can be long, and users need their commands during an outage. So only the final switch locks the database.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from swarmbus.features.databases.core.task_output import parse_summary
 from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import STATUS_FILE, Program
 from swarmbus.features.databases.workflows import lifecycle, remote_backup, removal
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
@@ -31,6 +33,7 @@ from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.stored.submission import run_operation
 
 DOWNLOAD_TIMEOUT_S: Final = 3600.0
 """New commits have no backup during the download, so an empty archive is better than a longer wait."""
@@ -45,40 +48,39 @@ class MoveCheckpoint(Value, frozen=True, kw_only=True):
     avoided_node_id: NodeId | None = None
 
 
+class ArchiveSwitch(Value, frozen=True, kw_only=True):
+    request: ArchiveRequest
+    prepared: MoveCheckpoint
+
+
 async def _move(context: Context, request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> None:
-    if not journal.is_forward_only and not await _prepare(context, request, journal):
-        await _discard_download(context, request, journal)
-        return
+    if not journal.is_forward_only:
+        await _prepare(context, request, journal)
     assert journal.checkpoint is not None, "the preparation saves a checkpoint"
-    await _switch(context, request, journal.checkpoint, journal)
+    # While a user's operation has the database, this fails, and the leader repeats it.
+    await run_operation(context, SWITCH_ARCHIVE, ArchiveSwitch(request=request, prepared=journal.checkpoint))
+    await _discard_download(context, request, journal)
 
 
-async def _prepare(context: Context, request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> bool:
-    """Create the new archive. Returns False if the lost one has returned meanwhile."""
+async def _prepare(context: Context, request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> None:
     database, archiver, server_node_id = await _check_move(context, request)
     nodes, architectures = await context.list_nodes(), list_architectures(archiver.spec)
     able = {each.id for each in nodes if can_run_database(each, database, architectures)}
     avoided = server_node_id if able - {server_node_id} else None
     saved = journal.checkpoint or MoveCheckpoint(download=_name_archive(database))
-    if not saved.archive:
-        await journal.save("downloading the remote copy, if there is one", saved)
-        targets = [each for each in able if each != avoided]
-        try:
-            async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
-                has_copy = await remote_backup.download_archive(context, database, saved.download, targets)
-        except (FailedPrecondition, DeadlineExceeded, TimeoutError) as error:
-            journal.warn(f"the new archive starts empty: {str(error) or 'the download took too long'}")
-            await remote_backup.cancel_download(context, saved.download)
-            has_copy = False
-        # An empty archive gets another name, so that it never finds a part of the download.
-        empty = replace(saved, archive=_name_archive(database), avoided_node_id=avoided)
-        saved = replace(saved, archive=saved.download) if has_copy else empty
-        await journal.save("checking the server", saved)
-    if not await lifecycle.describe_volume_outage(context, request.volume):
-        return False
-    await _check_move(context, request)
-    await journal.save("starting the archiver", saved, forward_only=True)
-    return True
+    await journal.save("downloading the remote copy, if there is one", saved)
+    targets = [each for each in able if each != avoided]
+    try:
+        async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
+            has_copy = await remote_backup.download_archive(context, database, saved.download, targets)
+    except (FailedPrecondition, DeadlineExceeded, TimeoutError) as error:
+        journal.warn(f"the new archive starts empty: {str(error) or 'the download took too long'}")
+        await remote_backup.cancel_download(context, saved.download)
+        has_copy = False
+    # An empty archive gets another name, so that it never finds a part of the download.
+    empty = replace(saved, archive=_name_archive(database), avoided_node_id=avoided)
+    saved = replace(saved, archive=saved.download) if has_copy else empty
+    await journal.save("switching to the new archive", saved, forward_only=True)
 
 
 def _name_archive(database: Database) -> str:
@@ -98,16 +100,22 @@ async def _check_move(context: Context, request: ArchiveRequest) -> tuple[Databa
     return database, archiver, task.node_id
 
 
-async def _switch(
-    context: Context, request: ArchiveRequest, saved: MoveCheckpoint, journal: Journal[MoveCheckpoint]
-) -> None:
-    """Give the definition, the archiver, and the job the new archive. A user can change each of them at any time."""
-    client, services = context.client, await context.client.services.list()
+async def _switch(context: Context, switch: ArchiveSwitch, journal: Journal[None]) -> None:
+    """Give the definition, the archiver, and the job the new archive, unless the move has become unnecessary or unsafe."""
+    client, request, saved = context.client, switch.request, switch.prepared
+    await journal.save("starting the archiver", None, forward_only=True)
+    services = await client.services.list()
     server = next((each for each in services if each.name == request.name), None)
-    database = None if server is None else definitions.read_database(server)
-    if server is None or database is None or database.instance.archive_volume not in {request.volume, saved.archive}:
-        journal.warn(f"database {request.name} was removed or replaced, so its archiver was not moved")
+    if server is None or (database := definitions.read_database(server)) is None:
         return
+    if database.instance.archive_volume != saved.archive:
+        if not await lifecycle.describe_volume_outage(context, request.volume):
+            return
+        try:
+            await _check_move(context, request)
+        except SwarmError as error:  # A retry would keep the lock, which a user now needs to recover the database.
+            journal.warn(f"the archiver was not moved: {error}")
+            return
     now = await fetch_cluster_time(context)
 
     def with_new_archive(spec: ServiceSpec) -> ServiceSpec:
@@ -127,12 +135,12 @@ async def _switch(
             lambda spec: specs.with_moved_archive(spec, request.volume, saved.archive, saved.avoided_node_id),
         )
     await remote_backup.move_job(context, await lifecycle.get_database(context, request.name), request.volume)
-    if saved.archive != saved.download:
-        await _discard_download(context, request, journal)
 
 
 async def _discard_download(context: Context, _request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> None:
-    if journal.checkpoint is not None:
+    """Delete the download unless it has become an archive, which a promotion may since have given another name."""
+    archives = {each.instance.archive_volume for each in await lifecycle.list_databases(context)}
+    if journal.checkpoint is not None and journal.checkpoint.download not in archives:
         await remote_backup.remove_download(context, journal.checkpoint.download)
 
 
@@ -147,10 +155,10 @@ async def _expire(context: Context, request: ArchiveRequest, _journal: Journal[N
     await removal.remove_volume(context, request.volume)
 
 
-def _build_scope(title: str, request: ArchiveRequest) -> OperationScope:
+def _build_scope(title: str, request: ArchiveRequest, *, locks_database: bool = False) -> OperationScope:
     return OperationScope(
         title=f"{title} of database {request.name}",
-        subjects=(request.name,),
+        subjects=(request.name if locks_database else definitions.get_archiver_name(request.name),),
         timeout_s=2 * DOWNLOAD_TIMEOUT_S,
         remedy=suggest("fix the cause, and the cluster tries again automatically"),
     )
@@ -164,6 +172,15 @@ MOVE_ARCHIVER: Final = OperationKind(
     describe=lambda request: _build_scope("move of the archiver", request),
     run=_move,
     undo=_discard_download,
+    role=UserRole.ADMIN,
+)
+SWITCH_ARCHIVE: Final = OperationKind(
+    name="database.switch-archive",
+    arguments=ArchiveSwitch,
+    checkpoint=type(None),
+    result=type(None),
+    describe=lambda switch: _build_scope("switch to a new archive", switch.request, locks_database=True),
+    run=_switch,
     role=UserRole.ADMIN,
 )
 EXPIRE_ARCHIVE: Final = OperationKind(
