@@ -28,10 +28,7 @@ from swarmbus.kit.messages import (
     task_reports,
     volumes,
 )
-from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages import rebalance as moves
-from swarmbus.kit.messages import registry_logins as messages
-from swarmbus.kit.messages import stored_operations as messages
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk
 from swarmbus.kit.messages.host_usage import NodeUsage
@@ -40,6 +37,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.messages.node_storage import NodeStorage
 from swarmbus.kit.messages.registry_logins import LoginCheck
+from swarmbus.kit.messages.stored_operations import OperationProgress
 from swarmbus.kit.model.cluster_specs import ClusterSpec, ExternalCa
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -170,7 +168,7 @@ class BlockingQuotas:
 class BlockingOperations:
     def list(self, *, stale: bool = False) -> tuple[StoredOperation, ...]: ...
     def start(self, kind: str, arguments: bytes) -> StoredOperation: ...
-    def follow(self, ref: str, cursor: str = "") -> messages.OperationProgress: ...
+    def follow(self, ref: str, cursor: str = "") -> OperationProgress: ...
     def cancel(self, ref: str, *, force: bool = False) -> None: ...
     def report(
         self, kind: str, scope: OperationScope, step: str, state: OperationState, *, is_incomplete: bool = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.kit.messages import stored_operations as messages
+from swarmbus.kit.messages.stored_operations import OperationProgress
 from swarmbus.kit.model.stored_operations import OperationScope, OperationState, StoredOperation
 
 
@@ -26,7 +27,7 @@ class Operations:
         request = messages.StartOperationRequest(kind=kind, arguments=arguments)
         return (await self._connection.create(messages.START_OPERATION, request)).operation
 
-    async def follow(self, ref: str, cursor: str = "") -> messages.OperationProgress:
+    async def follow(self, ref: str, cursor: str = "") -> OperationProgress:
         """Wait up to two seconds for an operation's next output, and return it with the outcome so far."""
         request = messages.FollowOperationRequest(ref=ref, cursor=cursor)
         return await self._connection.call(messages.FOLLOW_OPERATION, request)
