@@ -32,7 +32,7 @@ from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.objects import LocalVolume, Node, Service
+from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
@@ -164,7 +164,7 @@ class RemovedArchiveLoop:
                 # A waiting task has the earlier constraints, and would be scheduled in this pass.
                 tasks = (x for x in view.tasks_of_service(archiver.id).values() if x.status.state <= TaskState.PENDING)
                 waiting = (with_desired_state(each, TaskState.REMOVE) for each in tasks if is_task_active(each))
-                puts = (changed, *list_unstored_templates(view, changed), *waiting)
+                puts: tuple[Object, ...] = (changed, *list_unstored_templates(view, changed), *waiting)
                 steps.append(AtomicWriteStep(key=self.name, puts=puts))
         return ReconcilePlan(steps=steps)
 
