@@ -63,7 +63,8 @@ def test_emptied_volume_starts_branch_and_keep_current_applies_once(job: Job, mo
     chosen = job.save("--keep-last=1")
     assert not job.message()
     assert job.stored_ids() == {good, chosen.id}
-    (job.volume / "table").unlink()
+    shutil.rmtree(job.volume)
+    job.volume.mkdir()
     job.save()
     assert parse_conflicting_snapshot(job.message())[:8] == chosen.id
 

@@ -139,3 +139,11 @@ def test_retention_keeps_last_consistent_snapshot() -> None:
 def test_retention_rejects_invalid_rule(flag: str) -> None:
     with pytest.raises(FailedPrecondition, match="not a valid retention rule"):
         Repository().save([], flag)
+
+
+def test_regularly_emptied_volume_starts_only_one_branch() -> None:
+    repository, volume = Repository(), []
+    first, *_, full, empty = (repository.save(volume, "--keep-last=1", is_empty=x) for x in (False, True) * 3)
+    assert (repository.heads(), repository.snapshots) == ({first, empty}, [first, full, empty])
+    repository.save(volume, supersedes_all=True)
+    assert {repository.save(volume, is_empty=True)} == repository.heads()

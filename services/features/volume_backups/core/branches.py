@@ -53,6 +53,8 @@ class Lineage(Value, frozen=True, kw_only=True):
     supersedes: str = ""
     """The tokens of the heads of closed branches, joined by ``+``."""
     is_empty: bool = False
+    was_emptied: bool = False
+    """Whether emptying the volume has already started a branch. Some applications empty theirs regularly."""
 
     def format_tags(self) -> tuple[str, ...]:
         return tuple(f"{_TAG_PREFIX}{name}={value}" for name, value in msgspec.structs.asdict(self).items() if value)
@@ -192,7 +194,9 @@ def plan_backup(
         head = branch.head.lineage
         source = next((each.lineage for each in branch.snapshots if each.lineage.token == base.token), head)
         # An emptied volume still has its bookmarks, but none of the data.
-        if not is_empty or source.is_empty or was_empty or base.supersedes:
+        is_emptied = is_empty and not (source.is_empty or was_empty or base.supersedes)
+        lineage = replace(lineage, was_emptied=is_emptied or source.was_emptied)
+        if not is_emptied or source.was_emptied:
             lineage = replace(lineage, number=base.number + 1, previous=base.token)
             # The bookmark is ahead if the newest snapshots were deleted from the repository.
             if (base.token == head.token or base.number > head.number) and branch.id != _LATE_BRANCH:
