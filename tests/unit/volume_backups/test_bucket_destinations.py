@@ -30,6 +30,8 @@ def open_repository(cache: Path, where: str, variables: dict[str, str], *, is_ho
         ("s3://shop/a/", AWS, False, "https://s3.amazonaws.com/shop/a"),
         ("s3://shop/a", {"AWS_DEFAULT_REGION": "eu-west-1"}, False, "https://s3.amazonaws.com/shop/a"),
         ("s3://shop/a", {"AWS_ENDPOINT_URL": "http://nas:9000/"}, False, "http://nas:9000/shop/a"),
+        ("s3://shop.example/a", {"AWS_ENDPOINT_URL": "http://nas"}, False, "http://nas/shop.example/a"),
+        ("s3://nas.example/a", {"AWS_ENDPOINT_URL": "https://nas.example:443"}, False, "https://nas.example/a"),
         ("s3://minio/shop", AWS, True, "https://minio/shop"),
         ("s3://minio/shop", {"AWS_ACCESS_KEY_ID": "admin", "AWS_DEFAULT_REGION": "a"}, False, "https://minio/shop"),
         ("s3://minio/shop", {}, False, "https://minio/shop"),

@@ -18,7 +18,7 @@ _SFTP: Final = re.compile(
     r"sftp://(?:(?P<user>[^@/:\s-][^@/:\s]*)@)?(?P<host>[^@/:\s-][^@/:\s]*)(?::(?P<port>\d+))?(?P<path>/\S+)"
 )
 _S3: Final = re.compile(r"(?:s3://|s3:(?=https?://))(?P<host>(?:https?://)?[^/\s]+)/(?P<path>\S+)")
-_BUCKET: Final = re.compile(r"s3://([a-z0-9][a-z0-9-]{1,61}[a-z0-9]/\S+)")
+_BUCKET: Final = re.compile(r"s3://((?P<name>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])/\S+)")
 _NODE: Final = re.compile(r"(?P<node>[^/:\s]+):(?P<path>/.*|@volume)")
 
 
@@ -76,6 +76,9 @@ def read_as_bucket(text: str, environment: Mapping[str, str]) -> S3Destination |
     # A host with an instance role has no key.
     is_aws = key_id.startswith(("AKIA", "ASIA")) if key_id else "AWS_DEFAULT_REGION" in environment
     if found is None or not (server or is_aws):
+        return None
+    # A name with dots is usually a host, so it is a bucket only if the endpoint is another host.
+    if "." in found["name"] and (not server or found["name"] in re.split(r"[/:]", server.lower())):
         return None
     return S3Destination(server=(server or "https://s3.amazonaws.com").rstrip("/"), path=found[1].rstrip("/"))
 
