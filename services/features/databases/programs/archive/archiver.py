@@ -66,6 +66,8 @@ _COMPRESS_S: Final = 1.0
 """The time in one turn after which no more segments are compressed."""
 _BACKLOG_RESERVE_BYTES: Final = (schedule.RESERVE_BYTES + schedule.STREAM_RESERVE_BYTES) // 2
 """Replaces the headroom while space is about to return, from a test restore or from uncompressed WAL."""
+_RELEASE_S: Final = 60.0
+"""How long deleted files count as free space. ZFS and Btrfs release their space with a delay."""
 _UNCONFIRMED_MAX: Final = 4096
 _CALLERS_MAX: Final = 64
 _REPORTED_PERIODS_MAX: Final = 40
@@ -113,7 +115,8 @@ class Archiver:
         self._confirmed: Heartbeat | None = None
         now = self._clock.monotonic()
         self._confirmed_at = self._streamed_at = self._progressed_at = self._acknowledged_at = now
-        self._survey_at = self._durable_at = now
+        self._survey_at = self._durable_at = self._released_at = now
+        self._unreleased_bytes = 0
         self._storage_error = ""
 
     def run(self) -> NoReturn:
@@ -310,21 +313,26 @@ class Archiver:
     def _is_short_of_space(self) -> bool:
         is_temporary = self._has_backlog or self._test is not None
         wanted_bytes = _BACKLOG_RESERVE_BYTES if is_temporary else schedule.choose_headroom_bytes(self._manifest)
-        return self._measure_free_bytes() < wanted_bytes
+        return self._measure_free_bytes() + self._unreleased_bytes < wanted_bytes
 
     def _prune(self) -> None:
         """Delete the expired history, and then the oldest while the disk is almost full."""
         if (history := self._manifest.history) is None:
             return
         now = self._clock.wall()
+        if self._clock.monotonic() >= self._released_at:
+            self._unreleased_bytes = 0
         expired = schedule.select_expired_backups(self._manifest, self._coverage, self._settings.history_days, now)
         for backup in schedule.select_spare_backups(self._manifest, self._coverage):
-            is_early = backup not in expired
+            is_early, free_bytes = backup not in expired, self._measure_free_bytes()
             if (is_early and not self._is_short_of_space()) or not storage.remove_backup(self._archive, backup):
                 break
             # Files are deleted before the manifest changes, which works on a full disk, and is repeated after a kill.
             manifest, self._survey_at = schedule.drop_oldest_backup(self._manifest), 0.0
-            storage.remove_wal_before(self._archive, history, manifest.backups[0].start_lsn)
+            wal_bytes = storage.remove_wal_before(self._archive, history, manifest.backups[0].start_lsn)
+            released_bytes = max(0, self._measure_free_bytes() - free_bytes)
+            self._unreleased_bytes += max(0, backup.stored_bytes + wal_bytes - released_bytes)
+            self._released_at = self._clock.monotonic() + _RELEASE_S
             self._save_if_space_allows(replace(manifest, shortened_at=now) if is_early else manifest)
             if is_early:
                 _log.warning("history deleted to free disk space", oldest_backup=manifest.backups[0].id)

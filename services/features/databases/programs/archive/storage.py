@@ -74,10 +74,15 @@ def remove_unlisted_backups(archive: Archive, backups: Collection[BaseBackup]) -
             Path(entry.path).unlink()
 
 
-def remove_wal_before(archive: Archive, history: History, lsn: int) -> None:
+def remove_wal_before(archive: Archive, history: History, lsn: int) -> int:
+    """Delete the segments before a position, and return their size in bytes."""
+    size_bytes = 0
     for directory in archive.list_wal_directories():
         for entry in list_segment_files(directory):
             if history.parse_segment(entry.name) < lsn // history.segment_bytes:
-                Path(entry.path).unlink(missing_ok=True)
+                with suppress(FileNotFoundError):
+                    size_bytes += entry.stat(follow_symlinks=False).st_size
+                    Path(entry.path).unlink()
         if directory.parent == archive.wals and not list_directory(directory):
             directory.rmdir()
+    return size_bytes
