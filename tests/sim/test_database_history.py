@@ -7,6 +7,7 @@ oracle is the list of rows that a client of the name saw, which no rollback chan
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -205,7 +206,9 @@ class World:
         self.now += TICK_S
         self.observe()
         if self.random.random() < 0.5:
-            disk, lost = self.disk, self.disk.archives.pop(self.volume)
+            disk, lost = self.disk, self.disk.archives[self.volume]
+            if self.random.random() < 0.5:  # Otherwise, the node returns with the former archive.
+                del disk.archives[self.volume]
             copies = (self.uploaded[each.id] for each in reversed(self.snapshots) if each.series == self.volume)
             copy = next(copies, None)
             continues = copy is not None and copy.commits == lost.commits[: len(copy.commits)]
@@ -232,6 +235,8 @@ class World:
             since, image = self.random.choice(self.images)
             self.disk = deepcopy(image)
             self.write()
+            if not self.doubts:
+                check_restores_before_branch(self)
             self.upload()
             self.doubts.append((since, self.now))
 
@@ -250,6 +255,18 @@ EVENTS = {
     World.roll_back: 1,
     World.recreate: 0.3,
 }
+
+
+def check_restores_before_branch(world: World) -> None:
+    """Check the times that a snapshot has, while a rolled-back disk hasn't finished an upload."""
+    archives = {describe_copy(each): world.uploaded[each.snapshot_id] for each in parse_snapshots(world.snapshots)}
+    uploaded = [seen for seen in world.seen if any(each.has(seen) for each in archives.values())]
+    local = world.disk.archives[world.volume]
+    archives[Backup(volume=world.volume, periods=local.list_periods(), is_unchecked=True)] = local
+    for seen in uploaded:
+        with suppress(Unrestorable):
+            selected = select_backup(NAME, world.disk.terms, list(archives), seen.at)
+            assert archives[selected].restore(seen.at) == seen.rows, f"wrong rows at {seen.at}"
 
 
 def check_restores(world: World, outcomes: Counter[str], *, has_cluster: bool) -> None:
@@ -286,6 +303,10 @@ def check_restores(world: World, outcomes: Counter[str], *, has_cluster: bool) -
             outcomes["rejected"] += 1
     if has_cluster and disk.archives[world.volume].bases:
         assert restore(None) == world.seen[-1].rows
+    with suppress(Unrestorable):
+        former = [each for each in backups if each.copy is None and each.volume != world.volume]
+        stale = select_backup(NAME, terms, former, None)
+        raise AssertionError(f"{stale.volume} was selected for the newest data")
 
 
 def run_history(seed: int, outcomes: Counter[str]) -> None:

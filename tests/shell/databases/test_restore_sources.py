@@ -6,23 +6,32 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases import uploads
-from swarmbus.features.databases.core import definitions, history
+from swarmbus.features.databases.core import definitions, history, placement
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, BaseBackup, History, Manifest
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, parse_copy_tags
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.features.databases.workflows import lifecycle, management, remote_backup, restore_sources
+from swarmbus.features.databases.workflows import (
+    lifecycle,
+    management,
+    operations,
+    remote_backup,
+    restore,
+    restore_sources,
+)
 from swarmbus.features.databases.workflows.restore_sources import RestoreSource, SourceRequest
 from swarmbus.features.volume_backups.records import EXTRA_TAGS
 from swarmbus.features.volume_backups.workflows.jobs import BackupRepository
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from tests.support.running import run_async
 from tests.unit.databases.test_database_safeguards import Cluster
 
 FIRST = definitions.build_instance("shop", Engine.POSTGRES, 17, "0a0a0a0a")
@@ -148,3 +157,76 @@ def test_unusable_backup_destination_is_rejected_without_leaving_key(monkeypatch
     with pytest.raises(FailedPrecondition, match="access denied"):
         cluster.run(lambda context: management.check_settings(context, new, SHOP))
     assert not cluster.state.secrets
+
+
+def test_restore_prefers_remote_copy_when_rollback_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    store_copies(monkeypatch, FULL)
+    shop = replace(SHOP, instance=FIRST, terms=())
+    assert resolve(shop, at=250.0).download is None
+    monkeypatch.setattr(remote_backup, "back_up_now", AsyncMock(side_effect=TimeoutError))
+    assert [resolve(shop, at=at).download is None for at in (250.0, 600.0, None)] == [False, True, True]
+
+
+def test_failed_remote_restore_suggests_whole_copy_and_later_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    store_copies(monkeypatch, FULL, FULL, FULL)
+    request = restore.RestoreRequest(source="shop", name="new")
+    arguments = restore.Restore(request=request, new=SHOP, source=resolve(SHOP, at=250.0))
+    monkeypatch.setattr(restore, "_store_filler", AsyncMock())
+    monkeypatch.setattr(lifecycle, "apply_database", AsyncMock())
+    monkeypatch.setattr(operations, "wait_until_filled", AsyncMock(side_effect=FailedPrecondition("damaged")))
+    with pytest.raises(FailedPrecondition, match="damaged") as raised:
+        Cluster().run(lambda context: restore.RESTORE.run(context, arguments, AsyncMock(checkpoint=None)))
+    instances = (each.partition("--instance ")[2].split()[0] for each in raised.value.__notes__)
+    downloads = (resolve(SHOP, at=250.0, instance=each).download for each in instances)
+    assert [(each.snapshot_id, each.patterns) for each in downloads] == [("0", ()), ("2", ())]
+
+
+@pytest.fixture
+def mixed_cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    """Return the context of a cluster with the nodes ``old`` and ``new``."""
+    context = AsyncMock(output=Mock())
+    context.list_nodes.return_value = nodes = [Mock(id="old"), Mock(id="new")]
+    nodes[0].name = "old"
+    current = (nodes[1], NodeCapability.STORED_OPERATIONS)
+    monkeypatch.setattr(placement, "has_capability", lambda *pair: pair == current)
+    monkeypatch.setattr(restore_sources, "can_run_database", Mock(return_value=True))
+    monkeypatch.setattr(restore_sources, "fetch_architectures", AsyncMock())
+    monkeypatch.setattr(remote_backup, "download_copy", AsyncMock())
+    return context
+
+
+def test_compressed_copy_is_not_restored_on_earlier_release(
+    monkeypatch: pytest.MonkeyPatch, mixed_cluster: AsyncMock
+) -> None:
+    def fetch(archive_format: int) -> list[str]:
+        store_copies(monkeypatch, replace(FULL, format=archive_format))
+        run_async(restore_sources.fetch_source(mixed_cluster, resolve(SHOP, at=250.0), SHOP, "download"))
+        return remote_backup.download_copy.call_args.args[-1]
+
+    assert fetch(3) == ["node.id!=old"]
+    mixed_cluster.list_nodes.return_value.pop()
+    assert fetch(1) == []
+    with pytest.raises(FailedPrecondition, match="later version on old"):
+        fetch(3)
+
+
+def test_move_downloads_copy_to_current_release_once_resolved_branch_has_expired(
+    monkeypatch: pytest.MonkeyPatch, mixed_cluster: AsyncMock
+) -> None:
+    job = Mock(job_status=None)
+    job.spec.task.copies.name = TAGS.volume
+    monkeypatch.setattr(remote_backup, "_find_job", AsyncMock(return_value=job))
+    monkeypatch.setattr(remote_backup, "get_job_settings", lambda _: RemoteBackup(to="s3://host/bucket"))
+    monkeypatch.setattr(remote_backup.jobs, "get_job_repository", Mock())
+
+    def download(periods: str, is_superseded: bool) -> bool:
+        rival = RemoteCopy(snapshot_id="0", at=100, tags=TAGS, is_superseded=is_superseded)
+        newest = RemoteCopy(snapshot_id="1", at=900, tags=replace(TAGS, periods=periods), branch="b", branched_at=200)
+        monkeypatch.setattr(remote_backup, "list_remote_copies", AsyncMock(return_value=[rival, newest]))
+        return run_async(remote_backup.download_archive(mixed_cluster, SHOP, "download", ("old", "new")))
+
+    assert download("300-900", is_superseded=True)
+    assert remote_backup.download_copy.call_args.args[-1] == ["node.id!=old"]
+    for doubtful in (("150-900", True), ("300-900", False)):
+        with pytest.raises(FailedPrecondition, match="several branches"):
+            download(*doubtful)

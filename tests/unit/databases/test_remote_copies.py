@@ -111,3 +111,11 @@ def test_branches_conflict_only_in_one_repository_and_until_user_chooses() -> No
     assert select([LOST, later], None, chosen=f"{LOST.tags.volume}@{LOST.snapshot_id}") == LOST
     assert select([replace(LOST, is_superseded=True), later], None) == later
     assert select_backup("shop", [], [describe_copy(LOST, "n1"), describe_copy(later, "n2")], None).copy == later
+
+
+def test_confined_restore_uses_last_snapshot_with_time_because_periods_are_estimates() -> None:
+    copies = [
+        replace(LOST, at=end, tags=replace(LOST.tags, is_confined=True, periods=f"{start}-{end}"))
+        for start, end in ((1000, 1500), (1000, 2000), (1800, 2500))
+    ]
+    assert select(copies, 1200) == copies[1]

@@ -30,6 +30,8 @@ from swarmbus.kit.model.value import Value
 
 ARCHIVE_LAG_S: Final = 60.0
 """A snapshot that is this much later than a time almost certainly has the WAL of that time."""
+_RETRY_STEP_S: Final = 12 * 3600.0
+"""Less than the shortest history, so that a snapshot this much later still has the base backup."""
 LOCAL: Final = "local"
 """Takes the place of a branch in ``--instance``, and selects the archive in the cluster."""
 
@@ -44,6 +46,8 @@ class Backup(Value, frozen=True, kw_only=True):
     is_inherited: bool = False
     """Whether the snapshot was taken under the instance's former name, whose terms it has."""
     destination: str = ""
+    is_unchecked: bool = False
+    """Whether an archive's disk can have been rolled back without a branch that shows it."""
 
     @property
     def series(self) -> tuple[str, str, bool]:
@@ -124,11 +128,12 @@ def select_backup(
     """Return the backup for a time, or the one with the newest data. Raises Unrestorable.
 
     ``terms`` are those of the database in this cluster, and are empty for ``--from``. ``chosen`` is the user's choice,
-    as ``VOLUME`` or ``VOLUME@BRANCH``, which overrides the terms.
+    as ``VOLUME`` or ``VOLUME@BRANCH``, which overrides the terms. A whole snapshot ID selects only that snapshot.
     """
     backups = [each for each in backups if each.periods]
     volume, has_branch, branch = chosen.partition("@")
     if chosen:
+        backups = [x for x in backups if x.copy and x.copy.snapshot_id == branch] or backups
         # The issue about a branch names one of its snapshots.
         branch = next(
             (x.branch for x in backups if x.copy and branch and x.copy.snapshot_id.startswith(branch)), branch
@@ -153,10 +158,37 @@ def select_backup(
     best = max(covering, key=lambda each: _rank(each, at))
     # The running archiver's data is what the name has now, whatever another disk has written.
     is_current = at is None and best.copy is None
+    if is_current and best.volume != volume:
+        raise Unrestorable(f"its former archive {best.volume} has no data after {format_timestamp(best.last_at)}")
     for each in () if is_current else sorted({x.series for x in own} if at is not None else {best.series}):
         if fork := _find_fork(own, each, at):
             raise Unrestorable(fork)
+    if at is not None and best.copy and best.copy.tags.is_confined and best.copy.tags.periods:
+        # These periods end at the upload, even if the archiver was behind. A later snapshot has at least the same WAL.
+        return max((x for x in covering if _is_same_branch(x, best)), key=lambda each: each.last_at)
     return best
+
+
+def find_later_copy(backups: Sequence[Backup], selected: Backup, at: float | None) -> RemoteCopy | None:
+    """Return a snapshot to try if one without recorded periods ends before a time, because its archiver was behind.
+
+    Only the user can choose it: version 0.4.0 records no branches, so it can be from a disk that was rolled back.
+    """
+    if at is None or (copy := selected.copy) is None or copy.tags.periods:
+        return None
+    copies = (x.copy for x in backups if x.copy and _is_same_branch(x, selected) and x.covers(at))
+    return min((x for x in copies if x.at > copy.at), key=lambda x: abs(x.at - copy.at - _RETRY_STEP_S), default=None)
+
+
+def is_only_history(newest: RemoteCopy, copies: Sequence[RemoteCopy]) -> bool:
+    """Return whether no other disk can have had other data at the times that a snapshot covers."""
+    start = describe_copy(newest).periods[0].start
+    rivals = (x for x in copies if x.tags.volume == newest.tags.volume and x.branch != newest.branch)
+    return all(each.is_superseded and max(each.at, newest.branched_at) < start for each in rivals)
+
+
+def _is_same_branch(backup: Backup, other: Backup) -> bool:
+    return (backup.series, backup.branch) == (other.series, other.branch)
 
 
 def list_choices(backups: Sequence[Backup], at: float | None) -> Iterator[Choice]:
@@ -248,7 +280,7 @@ def _rank(backup: Backup, at: float | None) -> tuple[float, ...]:
         return backup.last_at, backup.copy is None
     # The first snapshot after a time is from the disk that was in use then, even if version 0.4.0 recorded no branch.
     has_margin = backup.last_at >= at + ARCHIVE_LAG_S
-    return backup.copy is None, has_margin, -backup.last_at if has_margin else backup.last_at
+    return not backup.is_unchecked, backup.copy is None, has_margin, -backup.last_at if has_margin else backup.last_at
 
 
 def _find_fork(backups: Sequence[Backup], series: tuple[str, str, bool], at: float | None) -> str:

@@ -50,6 +50,21 @@ def select_download_nodes(able: Collection[NodeId], usage: Iterable[NodeUsage], 
     return {*able} - {node_id for node_id, disk in disks if disk.free_bytes < 2 * size_bytes}
 
 
+def select_archive_readers(nodes: Sequence[Node], *, is_compressed: bool) -> Sequence[Node]:
+    """Return the nodes for a download of an archive. Raises FailedPrecondition if all are too old to open it.
+
+    Compressed archives and stored operations were added in the same release.
+    """
+    current = [each for each in nodes if has_capability(each, NodeCapability.STORED_OPERATIONS)]
+    if is_compressed and nodes and not current:
+        error = FailedPrecondition(
+            f"the copy is compressed, which needs a later version on {_join_names(nodes, ' or ')}"
+        )
+        error.add_note("run `swarmctl node upgrade`, and try again")
+        raise error
+    return current or nodes
+
+
 def check_managers(nodes: Iterable[Node], name: str) -> None:
     """Raise FailedPrecondition if a leader could ignore a new database's labels, and so fill or remove it by mistake.
 

@@ -27,7 +27,8 @@ from msgspec.structs import replace
 from swarmbus.client.build import service_spec
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
 from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
-from swarmbus.features.databases.core.placement import select_download_nodes
+from swarmbus.features.databases.core.history_selection import is_only_history
+from swarmbus.features.databases.core.placement import select_archive_readers, select_download_nodes
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_terms, parse_copy_tags
 from swarmbus.features.databases.core.specs import find_name_problems
 from swarmbus.features.databases.core.task_output import decode_output
@@ -103,6 +104,7 @@ class Download(Value, frozen=True, kw_only=True):
     at: float
     patterns: tuple[str, ...] = ()
     """The files that the restore needs, or none for the whole snapshot."""
+    is_compressed: bool = False
 
 
 def parse_restore_time(text: str, now: float) -> float:
@@ -218,7 +220,12 @@ async def wait_for_backup(context: Context, database: Database) -> None:
 
     Without the server, the job would hold the volume while it retries its ``after`` hook.
     """
-    job = await _find_job(context, database) if database.engine is Engine.VALKEY else None
+    if database.engine is Engine.VALKEY:
+        await _wait_for_job(context, database)
+
+
+async def _wait_for_job(context: Context, database: Database) -> None:
+    job = await _find_job(context, database)
     deadline, has_reported = context.clock.monotonic() + BACKUP_WAIT_S, False
     while job is not None and context.clock.monotonic() < deadline:
         tasks = await context.client.tasks.list(Filters(service_ids=(job.id,)))
@@ -262,16 +269,19 @@ async def back_up_now(context: Context, database: Database) -> bool:
     return True
 
 
-async def reveal_branch(context: Context, database: Database) -> None:
-    """Run a database's job, because a disk that was rolled back starts its branch only with its next snapshot."""
+async def reveal_branch(context: Context, database: Database) -> bool:
+    """Run a database's job, and return False if it fails. A rolled-back disk starts a branch with its next snapshot."""
     try:
         async with asyncio.timeout(BACKUP_WAIT_S):
+            await _wait_for_job(context, database)  # A new run would interrupt a long upload.
             await back_up_now(context, database)
     except (SwarmError, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
         report_warning(
             context, f"cannot check whether the disk with the archive of {database.name} was rolled back: {reason}"
         )
+        return False
+    return True
 
 
 async def list_job_histories(context: Context, name: str) -> set[str]:
@@ -443,14 +453,16 @@ async def download_archive(context: Context, database: Database, volume: str, no
         return False
     newest = copies[-1]
     # Under a new name, nothing would show that another disk had other data at the times that this copy covers.
-    if any(each.tags.volume == newest.tags.volume and each.branch != newest.branch for each in copies):
+    if not is_only_history(newest, copies):
         raise FailedPrecondition(f"the copies in {repository.to} have several branches")
     await remove_download(context, volume)
     size_bytes = job.job_status.saved[-1].size_bytes if job.job_status and job.job_status.saved else 0
     if not (targets := select_download_nodes(node_ids, await context.client.nodes.list_usage(), size_bytes)):
         raise FailedPrecondition(f"no node has enough disk space for the copy in {repository.to}")
+    # A node that tags the periods also compresses its archives.
+    readers = select_archive_readers([x for x in nodes if x.id in targets], is_compressed=bool(newest.tags.periods))
     download = Download(repository=repository, snapshot_id=newest.snapshot_id, at=newest.at)
-    await download_copy(context, download, volume, [f"node.id!={each.id}" for each in nodes if each.id not in targets])
+    await download_copy(context, download, volume, [f"node.id!={each.id}" for each in nodes if each not in readers])
     return True
 
 

@@ -254,7 +254,7 @@ async def _restore(context: Context, restore: Restore, journal: Journal[_Progres
             await _store_filler(context, new, filler, source)
         progress = await advance(_Stage.FILL, None if source is None else source.copied_at)
     if progress.stage is _Stage.FILL:
-        await _start_server(context, filler)
+        await _start_server(context, filler, () if source is None else source.hints)
         is_postgres = new.engine is Engine.POSTGRES
         restored_to = await _read_restored_time(context, filler) if is_postgres else progress.restored_to
         progress = await advance(_Stage.START, restored_to)
@@ -289,7 +289,7 @@ async def _store_filler(context: Context, new: Database, filler: Database, sourc
     context.output.print_to_stderr(f"restoring the archive as {new.name}")
 
 
-async def _start_server(context: Context, database: Database) -> None:
+async def _start_server(context: Context, database: Database, hints: tuple[str, ...] = ()) -> None:
     server = await lifecycle.find_service(context.client, database.name)
     archive = "" if server is None else definitions.find_source_mount(server.spec)
     node_id = await lifecycle.find_volume_node(context, archive) if archive else None
@@ -298,6 +298,8 @@ async def _start_server(context: Context, database: Database) -> None:
         await operations.wait_until_filled(context, database)
     except FailedPrecondition as error:
         drop_log_hint(error)
+        for hint in hints:
+            error.add_note(hint)
         raise
 
 

@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, history, task_output
 from swarmbus.features.databases.core import history_selection as selection
-from swarmbus.features.databases.core.archive_manifest import FORMAT, Manifest, decode_manifest
+from swarmbus.features.databases.core.archive_manifest import COMPRESSED_FORMAT, FORMAT, Manifest, decode_manifest
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns
 from swarmbus.features.databases.core.history_selection import Backup, Choice, Unrestorable
-from swarmbus.features.databases.core.placement import can_run_database
+from swarmbus.features.databases.core.placement import can_run_database, select_archive_readers
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
 from swarmbus.features.databases.core.specs import build_archive_inspection_spec
 from swarmbus.features.databases.records import ArchiveOrigin, Database, Engine, RemoteBackup, Term
@@ -68,6 +68,8 @@ class RestoreSource(Value, frozen=True, kw_only=True):
     origin: ArchiveOrigin | None = None
     """None for Valkey. A download replaces its volume."""
     download: Download | None = None
+    hints: tuple[str, ...] = ()
+    """The commands to try if the new server can't restore the download."""
 
     @property
     def copied_at(self) -> float | None:
@@ -87,6 +89,8 @@ class _Search:
         self.unrelated: list[Backup] = []
         """The snapshots of other databases that had the name, which only the user can choose."""
         self.outages: list[str] = []
+        self.unchecked = ""
+        """The archive whose check for a disk rollback has failed."""
 
     def select(self) -> Backup:
         request = self.request
@@ -123,6 +127,8 @@ async def resolve_source(context: Context, request: SourceRequest) -> RestoreSou
         raise await _build_error(search, source, str(reason)) from None
     if source is not None and source.engine is Engine.POSTGRES and found.download is not None:
         cause = " and ".join(search.outages) or "no archive in the cluster has that data"
+        if any(each.copy is None and each.covers(request.at) for each in search.backups) and not search.outages:
+            cause = "the archive in the cluster may have other data"
         search.warn(f"{cause}, so the restore uses the copy in {found.download.repository.to}")
     return replace(found, is_confined=found.is_confined or (source is not None and source.is_confined))
 
@@ -163,7 +169,9 @@ async def fetch_source(
     if (download := source.download) is None:
         return source.origin
     nodes, architectures = await context.list_nodes(), await fetch_architectures(context, new)
-    constraints = [f"node.id!={each.id}" for each in nodes if not can_run_database(each, new, architectures)]
+    able = [each for each in nodes if can_run_database(each, new, architectures)]
+    readers = able if source.origin is None else select_archive_readers(able, is_compressed=download.is_compressed)
+    constraints = [f"node.id!={each.id}" for each in nodes if each not in readers]
     context.output.print_to_stderr(
         f"downloading the copy of {format_timestamp(download.at)} from {download.repository.to}"
     )
@@ -225,8 +233,8 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
         error.add_note(f"ask an admin, who can read the remote copy, or use the archive anyway with `{command}`")
         raise error
     try:
-        if has_archive and current in search.owners:
-            await remote_backup.reveal_branch(context, source)
+        if has_archive and current in search.owners and not await remote_backup.reveal_branch(context, source):
+            search.unchecked = current
         only_latest = request.at is None and not request.instance
         search.repositories = await remote_backup.find_copies(context, source, request.name, only_latest=only_latest)
     except SwarmError as failure:
@@ -251,7 +259,7 @@ async def _add_archive(search: _Search, volume: str, *, waits: bool) -> None:
         backup = Backup(volume=volume, periods=await _fetch_periods(search, owner, volume))
         may_arrive = not backup.periods if at is None else backup.periods and at > backup.last_at
         if not (waits and may_arrive and context.clock.monotonic() < deadline and await _is_archiving(context, owner)):
-            search.backups.append(backup)
+            search.backups.append(replace(backup, is_unchecked=volume == search.unchecked))
             return
         if not has_reported:
             has_reported = True
@@ -301,10 +309,30 @@ async def _select_source(search: _Search) -> RestoreSource:
     manifests: dict[RemoteCopy, Manifest | None] = {}
     while (copy := (backup := search.select()).copy) is not None:
         if backup.is_dump or copy in manifests:
-            patterns = () if (manifest := manifests.get(copy)) is None else list_restore_patterns(manifest, at)
-            return _describe_remote(copy, search.repositories[copy], at, patterns)
+            manifest, is_named = manifests.get(copy), search.request.instance == _name_copy(copy)
+            patterns = () if manifest is None or is_named else list_restore_patterns(manifest, at)
+            found = _describe_remote(copy, search.repositories[copy], at, patterns, manifest)
+            return replace(found, hints=_suggest_retries(search, backup, is_partial=bool(patterns)))
         await _read_manifests(search, search.repositories[copy], manifests)
     return _describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
+
+
+def _name_copy(copy: RemoteCopy) -> str:
+    return f"{copy.tags.volume}@{copy.snapshot_id}"
+
+
+def _suggest_retries(search: _Search, backup: Backup, *, is_partial: bool) -> tuple[str, ...]:
+    request = search.request
+    later = selection.find_later_copy([*search.backups, *search.unrelated], backup, request.at)
+    retries = {
+        "if the base backup is damaged, download the older ones too": backup.copy if is_partial else None,
+        "if the copy ends too early, and no disk was rolled back since, use a later copy": later,
+    }
+    return tuple(
+        f"{text} with `{_format_command(request, Choice(_name_copy(copy), request.at, ''))}`"
+        for text, copy in retries.items()
+        if copy is not None
+    )
 
 
 async def _read_manifests(
@@ -338,16 +366,27 @@ def _describe_local(owner: Database, origin: ArchiveOrigin) -> RestoreSource:
 
 
 def _describe_remote(
-    copy: RemoteCopy, repository: Repository, at: float | None, patterns: tuple[str, ...]
+    copy: RemoteCopy,
+    repository: Repository,
+    at: float | None,
+    patterns: tuple[str, ...],
+    manifest: Manifest | None = None,
 ) -> RestoreSource:
     tags = copy.tags
+    is_compressed = bool(tags.periods) if manifest is None else manifest.format == COMPRESSED_FORMAT
     return RestoreSource(
         engine=tags.engine,
         major_version=tags.major_version,
         is_confined=tags.is_confined,
         extensions=tags.list_extensions(),
         origin=ArchiveOrigin(archive_volume=tags.volume, at=at) if tags.engine is Engine.POSTGRES else None,
-        download=Download(repository=repository, snapshot_id=copy.snapshot_id, at=copy.at, patterns=patterns),
+        download=Download(
+            repository=repository,
+            snapshot_id=copy.snapshot_id,
+            at=copy.at,
+            patterns=patterns,
+            is_compressed=is_compressed,
+        ),
     )
 
 
