@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -12,7 +13,7 @@ from swarmbus.features.databases.core.settings import ALLOWED_SETTINGS, START_SE
 from swarmbus.features.databases.records import Access, Engine, Role
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, ARCHIVER_PASSWORD_FILE, CONFIGURATION_VARIABLE
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD, PROGRAM, DatabaseServer
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 NEXT = "n" * 51
@@ -55,6 +56,50 @@ def test_roles_have_their_access_to_present_and_future_tables(server: DatabaseSe
     assert b"permission denied" in server.connect("delete from early", **owner).stderr
     assert b"FATAL" in server.connect("select", **writer).stderr
     assert server.query("select lo_create(0) > 0; drop table s.late") == "t"
+
+
+def test_hidden_objects_stay_hidden_when_upgrade_resets_their_privileges(server: DatabaseServer) -> None:
+    server.configure(roles=ROLES)
+    server.query("create table salaries (); create schema private create table t ()")
+    # pg_upgrade stores nothing for an object on which only the owner has privileges.
+    server.query_as_superuser(
+        "update pg_class set relacl = null where relname = 'salaries'; "
+        "update pg_namespace set nspacl = null where nspname = 'private'"
+    )
+    server.configure(roles=ROLES)
+    access = (
+        "select has_table_privilege('write', 'salaries', 'select'), has_schema_privilege('read', 'private', 'usage')"
+    )
+    assert server.query(access) == "f|f"
+
+
+def test_reader_cannot_write_through_grants_to_public(server: DatabaseServer) -> None:
+    server.query(
+        "create table open (id serial); create table partly (a int); grant update (a) on partly to public; "
+        "grant all on open, open_id_seq to public; grant all on schema public to public; grant all on database app to public"
+    )
+    server.configure(roles=ROLES)
+    reader = fetch_login(server, "read")
+    for sql in (
+        "create table t ()",
+        "create schema t",
+        "truncate open",
+        "update partly set a = 1",
+        "select nextval('open_id_seq')",
+    ):
+        assert b"permission denied" in server.connect(sql, **reader).stderr, sql
+    assert server.query("insert into open default values returning id", **fetch_login(server, "write")) == "1"
+
+
+def test_reader_gets_new_tables_of_imported_owner_and_granted_functions(server: DatabaseServer) -> None:
+    server.query_as_superuser("create role migrator; grant migrator to app; create schema m authorization migrator")
+    server.query(
+        "set role migrator; alter default privileges grant select on tables to app; "
+        "create function m.f() returns int security definer return 2; grant execute on function m.f to swarmbus_read"
+    )
+    server.configure(roles=ROLES)
+    server.query("set role migrator; create table m.added as select 1")
+    assert server.query("select *, m.f() from m.added", **fetch_login(server, "read")) == "1|2"
 
 
 def test_imported_role_does_not_become_login(server: DatabaseServer) -> None:
@@ -121,7 +166,11 @@ def test_rotation_survives_restart_and_leaves_no_password_to_copy(server: Databa
     )
     restart(NEXT)
     assert list_accepted() == {("app", APP_PASSWORD), ("app_2", NEXT)}
-    server.configure(adopted_hash=hash_password(NEXT), roles=ROLES)
+    with ThreadPoolExecutor() as pool:
+        session = pool.submit(server.connect, f"select pg_sleep({scaled(10)})")
+        wait_until(lambda: server.query("select 1 from pg_stat_activity where wait_event = 'PgSleep'"), "a session")
+        server.configure(adopted_hash=hash_password(NEXT), roles=ROLES)
+        assert b"terminating connection" in session.result().stderr
     assert list_accepted() == {("app", NEXT), ("app_2", NEXT)}
     assert server.query("select 1", **reader) == "1"
     # A copy has the same data and roles, and other secrets.

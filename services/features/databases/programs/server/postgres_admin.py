@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.features.databases.core.logins import choose_login
+from swarmbus.features.databases.core.logins import SECOND_LOGIN, choose_login, hash_password
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.features.databases.core.server_tuning import READER_ROLE, find_activity_warnings
 from swarmbus.features.databases.core.settings import select_valid_settings
@@ -98,8 +98,9 @@ def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) 
         for name, role in old.configuration.roles.items():
             if new.configuration.roles.get(name, role).salt != role.salt:
                 end_sessions(admin, name)
+        if hash_password(new.password) == old.configuration.next_password_hash != new.configuration.next_password_hash:
+            end_sessions(admin, SECOND_LOGIN if choose_login(new.password) == APP_ROLE else APP_ROLE)
         if new.password == old.next_password != old.password:
-            end_sessions(admin, choose_login(old.password))
             end_sessions(admin, APP_ROLE, measure_rotation_s(task))
 
 

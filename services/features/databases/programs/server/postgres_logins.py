@@ -50,7 +50,15 @@ UNION ALL SELECT format('INSERT INTO pg_db_role_setting VALUES (%s, %s, %L)', se
 FROM (TABLE wanted EXCEPT TABLE pg_db_role_setting) AS missing ORDER BY 1
 """
 """Copies rows, because ALTER ROLE would need each value's own quoting. PostgreSQL has accepted them for ``APP_ROLE``."""
-_HAS_DEFAULT_GRANTS: Final = f"SELECT FROM pg_default_acl, aclexplode(defaclacl) WHERE grantee = '{_READERS}'::regrole"
+_MARK: Final = f"USAGE ON TYPES TO {_READERS}"
+"""Every role has this privilege anyway. As an owner's default, it records that the owner's objects have their grants."""
+_NEW_OWNERS: Final = f"""
+SELECT oid::regrole FROM pg_roles WHERE pg_has_role('{APP_ROLE}', oid, 'MEMBER') AND rolname !~ '^pg_'
+    AND (rolname = '{APP_ROLE}' OR oid IN (SELECT relowner FROM pg_class UNION SELECT nspowner FROM pg_namespace))
+EXCEPT SELECT defaclrole::regrole FROM pg_default_acl, aclexplode(defaclacl)
+WHERE defaclobjtype = 'T' AND grantee = '{_READERS}'::regrole
+"""
+"""Omits the roles without objects, which a running import must be able to drop."""
 _DEFAULT_GRANTS: Final = (
     f"USAGE ON SCHEMAS TO {_READERS}",
     f"SELECT ON TABLES TO {_READERS}",
@@ -62,25 +70,36 @@ _WRITING_FUNCTIONS: Final = """
 pronamespace = 'pg_catalog'::regnamespace AND proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'pg_logical_emit_message')
 """
 _MISSING_GRANTS: Final = f"""
-WITH state AS (SELECT NOT EXISTS ({_HAS_DEFAULT_GRANTS}) AS is_first),
+WITH new_owners AS ({_NEW_OWNERS}),
+state AS (SELECT '{APP_ROLE}'::regrole IN (TABLE new_owners) AS is_first),
 owners AS (SELECT oid FROM pg_roles WHERE pg_has_role('{APP_ROLE}', oid, 'MEMBER')),
 schemas AS (SELECT * FROM pg_namespace WHERE nspname !~ '^pg_(toast_)?temp'),
 others AS (
-    SELECT string_agg(quote_ident(rolname), ', ') AS names FROM pg_roles
-    WHERE rolname = '{_WRITERS}' OR (oid IN (TABLE owners) AND rolname !~ '^pg_')
+    SELECT string_agg(quote_ident(rolname), ', ') AS names FROM pg_roles WHERE oid IN (TABLE owners) AND rolname !~ '^pg_'
+),
+acls (target, acl) AS (
+    SELECT 'ON DATABASE {APP_DATABASE}', coalesce(datacl, acldefault('d', datdba)) FROM pg_database
+    WHERE datname = '{APP_DATABASE}'
+    UNION ALL SELECT format('ON SCHEMA %I', nspname), nspacl FROM schemas
+    UNION ALL SELECT format('ON %s', oid::regclass), relacl FROM pg_class
+    WHERE relowner IN (TABLE owners) AND relpersistence <> 't' AND relacl IS NOT NULL
+    UNION ALL SELECT format('(%I) ON %s', attname, oid::regclass), attacl FROM pg_attribute JOIN pg_class ON oid = attrelid
+    WHERE relowner IN (TABLE owners) AND relpersistence <> 't' AND attacl IS NOT NULL AND NOT attisdropped
 )
 SELECT format('GRANT USAGE ON SCHEMA %I TO {_READERS}', nspname)
-FROM schemas, state WHERE nspowner IN (TABLE owners) AND (is_first OR nspacl IS NULL)
+FROM schemas, state WHERE nspowner IN (TABLE new_owners) OR (is_first AND nspowner = 'pg_database_owner'::regrole)
 UNION ALL SELECT format('GRANT SELECT ON %1$s TO {_READERS}; GRANT %2$s %1$s TO {_WRITERS}', oid::regclass,
     CASE relkind WHEN 'S' THEN 'USAGE ON SEQUENCE' ELSE 'INSERT, UPDATE, DELETE ON' END)
-FROM pg_class, state WHERE relowner IN (TABLE owners) AND relkind IN ('r', 'p', 'v', 'm', 'S') AND relpersistence <> 't'
-    AND (is_first OR relacl IS NULL)
-UNION ALL SELECT format('REVOKE ALL ON ROUTINE %1$s FROM PUBLIC; GRANT ALL ON ROUTINE %1$s TO %2$s', oid::regprocedure, names)
+FROM pg_class WHERE relowner IN (TABLE new_owners) AND relkind IN ('r', 'p', 'v', 'm', 'S') AND relpersistence <> 't'
+UNION ALL SELECT format('REVOKE ALL ON ROUTINE %1$s FROM PUBLIC; GRANT ALL ON ROUTINE %1$s TO {_WRITERS}, %2$s',
+    oid::regprocedure, names)
 FROM pg_proc, others WHERE has_function_privilege('public', oid, 'EXECUTE') AND CASE WHEN prosecdef
     THEN proowner IN (TABLE owners) AND pronamespace IN (SELECT oid FROM schemas)
     ELSE {_WRITING_FUNCTIONS} END
-UNION ALL SELECT 'REVOKE TEMP ON DATABASE {APP_DATABASE} FROM PUBLIC; GRANT TEMP ON DATABASE {APP_DATABASE} TO ' || names
-FROM others, state WHERE is_first
+UNION ALL SELECT format('REVOKE %1$s %2$s FROM PUBLIC; GRANT %1$s %2$s TO %3$s%4$s', privilege_type, target, names,
+    CASE WHEN privilege_type IN ('INSERT', 'UPDATE', 'DELETE', 'USAGE', 'TEMPORARY') THEN ', {_WRITERS}' END)
+FROM acls, aclexplode(acl), others WHERE grantee = 0 AND privilege_type NOT IN ('SELECT', 'CONNECT')
+    AND NOT (privilege_type = 'USAGE' AND target LIKE 'ON SCHEMA %')
 """
 """Also removes the ways in which every role can write. A privilege that the owner has revoked stays revoked."""
 
@@ -166,12 +185,12 @@ def copy_app_settings(admin: Connection) -> None:
 
 def grant_access(admin: Connection) -> None:
     """Give the groups their privileges on the present and future objects in the application's database."""
-    statements = admin.fetch_column(_MISSING_GRANTS)
-    if not admin.execute(_HAS_DEFAULT_GRANTS).rows:
-        statements.append(";".join(f"ALTER DEFAULT PRIVILEGES FOR ROLE {APP_ROLE} GRANT {x}" for x in _DEFAULT_GRANTS))
-    # One transaction for each object holds no lock for which a migration could wait.
     admin.execute("SET lock_timeout = '2s'")
-    for statement in statements:
+    defaults = [f"ALTER DEFAULT PRIVILEGES FOR ROLE {each} GRANT" for each in admin.fetch_column(_NEW_OWNERS)]
+    for default in defaults:
+        admin.execute(";".join(f"{default} {each}" for each in _DEFAULT_GRANTS))
+    # One transaction for each object holds no lock for which a migration could wait.
+    for statement in (*admin.fetch_column(_MISSING_GRANTS), *(f"{each} {_MARK}" for each in defaults)):
         admin.execute(statement)
 
 
