@@ -287,6 +287,16 @@ insert into parts values (1), (2), (3);
 create schema scratch create table t (a serial);
 reset role;
 """
+SIDE_LOGIN = """
+create role etl login; create database side owner owner;
+\\c side
+set role owner;
+create table notes as select generate_series(1, 3) n; create table feed (); grant insert on feed to etl;
+alter table notes enable row level security; create policy one on notes using (n = 1); grant select on notes to analyst;
+create materialized view "Mine" as table notes; create materialized view denied as table notes;
+reset role;
+alter table "Mine" owner to analyst; refresh materialized view "Mine"; alter table denied owner to etl;
+"""
 SUPABASE = """
 create role supabase_admin superuser; create role supabase_auth_admin login;
 create role anon; create role authenticated; create role service_role bypassrls;
@@ -389,3 +399,14 @@ def test_import_from_supabase_keeps_its_roles(hosted: DatabaseServer, target: Da
     assert target.query("select count(*), length(gen_random_bytes(4)) from auth.users") == "2|4"
     counts = "".join(f"set role {x}; select count(*) from todos;" for x in ("anon", "authenticated", "service_role"))
     assert target.query(f"set request.jwt.claim.sub = 1; {counts}").split() == ["0", "1", "2"]
+
+
+def test_import_requires_app_role_for_side_login_and_fills_views_as_owners(
+    hosted: DatabaseServer, target: DatabaseServer
+) -> None:
+    hosted.query_as_superuser(SIDE_LOGIN, "postgres")
+    data = read_hosted(hosted, "side", "url")
+    assert "--app-role=etl" in target.fail_program("import", stdin=data)[1]
+    warnings = str(import_into(target, data, *encode_options(app_roles=["owner"])).warnings)
+    assert target.query('set role analyst; table "Mine"') == "1"
+    assert all(each in warnings for each in ('public."Mine"', "public.denied is not populated"))

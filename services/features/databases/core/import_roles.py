@@ -15,7 +15,14 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from swarmbus.features.databases.core.dump_script import Kind, Statement, find_roles, find_tables, replace_roles
+from swarmbus.features.databases.core.dump_script import (
+    Kind,
+    Statement,
+    TableName,
+    find_roles,
+    find_tables,
+    replace_roles,
+)
 from swarmbus.features.databases.core.import_selection import Obstacle, format_names
 from swarmbus.features.databases.core.import_source import SourceCatalog, SourceRole
 from swarmbus.features.databases.core.logins import is_role_name
@@ -27,6 +34,7 @@ _INTERNAL_PREFIX: Final = "swarmbus_"
 _NAME_BYTES_MAX: Final = 63
 _PROVIDER_ROLE: Final = re.compile(r"supabase_.*|rds_.*|rdsadmin|heroku_admin")
 _TABLE_GRANT: Final = re.compile(rb"GRANT (.*?) ON TABLE ")
+_READ: Final = re.compile(rb"\b(ALL|SELECT)\b")
 _WRITE: Final = re.compile(rb"\b(ALL|INSERT|UPDATE|DELETE)\b")
 
 
@@ -89,11 +97,15 @@ class RolePlan:
         )
         self._readers: set[str] = set()
         self._writers: set[str] = set()
+        self._reads: set[tuple[str, TableName]] = set()
         for each in schema:
             if grant := _TABLE_GRANT.match(each.text):
                 grantees = find_roles(each.text) or self._known
                 self._readers.update(grantees)
                 self._writers.update(grantees if _WRITE.search(grant[1]) else ())
+                if _READ.search(grant[1]):
+                    table = (each.entry.schema, each.entry.name.removeprefix("TABLE ").strip('"'))
+                    self._reads.update((role, table) for role in grantees)
         self._is_export = any(
             x.text.startswith(f"CREATE DATABASE {APP_DATABASE} ".encode())
             and (x.entry.owner == APP_ROLE or not x.entry.type)
@@ -122,7 +134,8 @@ class RolePlan:
         others = {*self._readers, *in_policies} - {*owners, owner}
         if self._catalog:
             others = self._find_logins({*others, "pg_read_all_data", "pg_write_all_data"}) - self._find_logins(owners)
-            if len(writers := others & self._find_logins(self._writers)) == 1:
+            writers = others & self._find_logins(self._writers)
+            if len(writers) == 1 and self._can_be_application(min(writers)):
                 return writers.pop()
         elif self._is_supabase:
             others -= {"anon", "authenticated", "service_role", "dashboard_user"}
@@ -137,6 +150,12 @@ class RolePlan:
             )
             self.obstacles.append(Obstacle(reason))
         return owner
+
+    def _can_be_application(self, login: str) -> bool:
+        """Return whether a login reads every table with row security, and at least half of all tables."""
+        roles = {login, *self.get_role(login).inherits}
+        tables = {table for role, table in self._reads if role in roles}
+        return self._secured.keys() <= tables and 2 * len(tables) >= self._table_owners.total()
 
     def _find_logins(self, roles: Collection[str]) -> set[str]:
         """Return the logins that are subject to policies, and that have the privileges of one of these roles."""
@@ -202,7 +221,7 @@ class RolePlan:
             yield (
                 f"app has the privileges of {role}, so row security applies to it on {tables}; migrations must first "
                 f"run SET ROLE {' or '.join(self.list_table_owners())}; if your application logs in as another role, "
-                "import again with --app-role"
+                "import into a new database with --app-role"
             )
         elif self.restricted_tables:
             yield (

@@ -16,6 +16,7 @@ from swarmbus.features.databases.core.server_tuning import READER_ROLE
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
 from swarmbus.features.databases.programs.server.import_sources import quote_table
 from swarmbus.features.databases.programs.server.import_staging import IMPORTED_ROLE_COMMENT, STAGING_DATABASE
+from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import APP_ROLE
 from swarmbus.kit.errors import InvalidArgument
 
@@ -79,6 +80,25 @@ def apply_privileges(admin: Connection, app: Connection, plan: RolePlan, schema:
         if admin.fetch_value(_IS_BYPASSED.format(quote_text(name))) == "t":
             raise InvalidArgument(f"row security on {name} would not apply to the application; import from a URL")
     return [f"omitted {format_names(failed)}"] if failed else []
+
+
+def fill_views(task: ServerTask, admin: Connection, views: Sequence[str]) -> Iterator[str]:
+    """Refresh the materialized views with these OIDs as their owners, and yield warnings."""
+    filled = []
+    for oid in views:
+        query = f"SELECT oid::regclass, relowner::regrole FROM pg_class WHERE oid = {quote_text(oid)}"
+        for name, owner in admin.execute(query).rows:
+            refresh = f"SET ROLE {owner}; REFRESH MATERIALIZED VIEW {name}"
+            # A new session has the imported settings, which policies can read.
+            with Connection(task, STAGING_DATABASE, APP_ROLE) as app:
+                app.execute("SET statement_timeout = 0; SET row_security = on")
+                try:
+                    app.execute(f"{refresh}; ANALYZE {name}")
+                    filled.append(name)
+                except SqlError as error:
+                    yield f"materialized view {name} is not populated, because `{refresh}` failed: {error}"
+    if filled:
+        yield f"row security can give these materialized views other rows than in the source: {format_names(filled)}"
 
 
 def _run_statements(app: Connection, plan: RolePlan, statements: Sequence[Statement]) -> Iterator[tuple[str, SqlError]]:

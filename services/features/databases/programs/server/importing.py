@@ -42,6 +42,7 @@ from swarmbus.features.databases.programs.server.import_access import (
     apply_privileges,
     apply_settings,
     create_roles,
+    fill_views,
 )
 from swarmbus.features.databases.programs.server.import_sources import COUNTED_ROWS, TABLES, Source, open_source
 from swarmbus.features.databases.programs.server.import_staging import (
@@ -63,6 +64,7 @@ from swarmbus.features.databases.records import APP_ROLE
 from swarmbus.features.databases.task_contract import ImportOptions, ImportResult
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 
+_REFRESH: Final = b"REFRESH MATERIALIZED VIEW "
 _LARGE_OBJECT_TYPES: Final = frozenset({"BLOB", "BLOBS", "BLOB METADATA"})
 _DEPENDENT_TYPES: Final = frozenset({"COMMENT", "INDEX ATTACH", "SEQUENCE SET", "STATISTICS DATA"})
 """The entries that are skipped with the object that they describe."""
@@ -194,6 +196,7 @@ def _fill_staging(task: ServerTask, source: Source, plan: _Plan, existing_extens
         warnings = [plan.sort_order.warning, *plan.selection.describe(), *loader.describe(), *plan.roles.describe()]
         warnings += apply_privileges(admin, app, plan.roles, plan.schema)
         warnings += apply_settings(admin, app, plan.roles, list(_list_settings(admin, source, plan)))
+        warnings += fill_views(task, admin, loader.unfilled_views)
         return ImportResult(
             tables=imported,
             extensions=tuple(
@@ -236,6 +239,8 @@ class _Loader:
         self._plan, self._admin, self._app = plan, admin, app
         self.rows: Counter[str] = Counter()
         """The number of rows in the script, by the OID of their table."""
+        self.unfilled_views: list[str] = []
+        """The OIDs of the materialized views whose rows can depend on their owners, in the script's order."""
         self._last_table = (b"", "")
         self._lacks_grants = False
         app.execute("SET synchronous_commit = off")
@@ -298,12 +303,16 @@ class _Loader:
             self._create_extension(*dump_script.parse_extension(statement.text))
         elif statement.kind is Kind.PRIVILEGE:
             self._lacks_grants |= _is_data(statement)
+        elif statement.text.startswith(_REFRESH) and self._admin.fetch_value(
+            "SELECT 1 FROM pg_class WHERE relrowsecurity"
+        ):
+            name = quote_text(statement.text.removeprefix(_REFRESH).removesuffix(b";").decode("latin-1"))
+            query = f"SELECT {name}::pg_catalog.regclass::pg_catalog.oid"
+            self.unfilled_views.append(self._app.fetch_value(query.encode("latin-1")))
         elif statement.kind in {Kind.SESSION_SETTING, Kind.OTHER}:
             self._last_table = (b"", "")
-            # With the script's setting, a query fails on a table that forces row security.
-            prefix = b"SET LOCAL row_security = on; " if statement.text.startswith(b"REFRESH ") else b""
             try:
-                self._app.execute(prefix + self._plan.roles.rewrite(statement))
+                self._app.execute(self._plan.roles.rewrite(statement))
             except SqlError as error:
                 is_dependent = statement.entry.type in _DEPENDENT_TYPES and error.state in UNDEFINED_STATES
                 if not (is_dependent and self._plan.selection.has_exclusions):
