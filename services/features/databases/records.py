@@ -180,7 +180,7 @@ class Database(Value, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     """The engine's settings that a user has chosen."""
     locale: str = ""
-    """The ICU locale with which the database was created, or empty to sort by code point."""
+    """The ICU locale with which the data was created or imported, or empty to sort by code point."""
     is_reloadable: bool = False
     """Whether the server's tasks get the roles and the settings. Adding that to a server of 0.4.0 restarts it."""
     alternates_logins: bool = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -11,13 +12,16 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.features.databases.core import attaching, definitions
+from swarmbus.features.databases.core.placement import list_outdated_nodes
 from swarmbus.features.databases.core.rotation import get_password_id
 from swarmbus.features.databases.programs.server.configuration import TaskConfiguration
 from swarmbus.features.databases.records import Access, Configuration, Role
-from swarmbus.features.databases.task_contract import ConfigurationChange
-from swarmbus.features.databases.workflows import lifecycle, rotation
+from swarmbus.features.databases.task_contract import ConfigurationChange, ImportedTable, ImportResult
+from swarmbus.features.databases.workflows import lifecycle, management, rotation, transfer
 from swarmbus.features.databases.workflows.changes import CHANGE, Change
+from swarmbus.features.databases.workflows.configuration import reconfigure
 from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
+from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.model.attachments import Attachment
@@ -25,6 +29,8 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import Journal
 from tests.shell.databases import test_database_conversions as conversions
@@ -41,11 +47,11 @@ def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
 class Cluster(conversions.Cluster):
     rejects_new_password = False
 
-    def __init__(self, **templates: str) -> None:
+    def __init__(self, *env: str, **templates: str) -> None:
         super().__init__(1)
         self.store(DATABASE)
         self.applied = TaskConfiguration(Configuration(), "x", "")
-        task = TaskSpec(driver="process", container=ContainerSpec(command=("web",)))
+        task = TaskSpec(driver="process", container=ContainerSpec(command=("web",), env=env))
         link = Attachment(noun="database", name="prod", prefix="DATABASE", templates=templates)
         web = ServiceSpec(annotations=Annotations(name="web"), task=task)
         web = attaching.set_attachments(web, [link], attaching.Catalog({"prod": DATABASE}, {}, {}), None)
@@ -128,6 +134,58 @@ def test_rotation_is_rejected_when_service_has_fixed_user_name() -> None:
     cluster = Cluster(DB_PASSWORD="{password}")
     assert "changing user name" in str(cluster.rotate().error)
     assert cluster.list_client_passwords() == {"x"}
+
+
+@pytest.mark.parametrize("variable", ['DB_PASSWORD={{secret "prod-password"}}', "DB_FILE=/run/secrets/prod-password"])
+def test_rotation_needs_user_template_when_service_reads_secret_itself(variable: str) -> None:
+    assert "changing user name" in str(Cluster(variable).rotate().error)
+    assert Cluster(variable, DB_USER="{user}").rotate().error is None
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"locale": "sv"}, {"instance": replace(DATABASE.instance, data_volume="other"), "next_password_hash": ""}],
+)
+def test_server_is_not_configured_for_other_data_or_locale(change: dict) -> None:
+    async def switch(context: Context) -> None:
+        async with reconfigure(context, old, replace(old, **change)):
+            assert cluster.applied.configuration == Configuration()
+
+    cluster, old = Cluster(), replace(DATABASE, next_password_hash="0a", settings={"timezone": "CET"})
+    cluster.operate(switch)
+
+
+@pytest.mark.parametrize("change", [{"locale": "sv"}, {"settings": {"max_connections": "30"}}])
+def test_configuration_is_rejected_until_node_is_upgraded(change: dict) -> None:
+    cluster, new = Cluster(), replace(DATABASE, **change)
+    with pytest.raises(FailedPrecondition, match="later version of swarmbus on n1"):
+        cluster.operate(lambda context: management.check_settings(context, new, None))
+    cluster.operate(lambda context: management.check_settings(context, new, new))
+    node = cluster.state.nodes["n1"]
+    engine = replace(node.description.engine, plugins=tuple(NodeCapability))
+    cluster.write(build_update_op(replace(node, description=replace(node.description, engine=engine))))
+    assert not list_outdated_nodes([_strip_node_details(cluster.state.nodes["n1"])]), "an operator sees it too"
+    cluster.operate(lambda context: management.check_settings(context, new, None))
+
+
+@pytest.mark.parametrize(("locale", "stored"), [("en-US-u-ka-shifted", "en-US-u-ka-shifted"), ("{{x}}", "")])
+def test_import_stores_valid_locale_and_warns_of_outdated_node(
+    monkeypatch: pytest.MonkeyPatch, locale: str, stored: str
+) -> None:
+    async def read_dump():
+        yield b"dump"
+
+    async def run(context: Context) -> None:
+        monkeypatch.setattr(context.output, "print_to_stderr", warnings.append)
+        await transfer.import_database(context, "prod", read_dump())
+
+    result = ImportResult(tables=(ImportedTable(name="t", rows=1),), locale=locale)
+    monkeypatch.setattr(transfer, "_run_importer", AsyncMock(return_value=result))
+    cluster, warnings = Cluster(), []
+    server = cluster.list_running()[1].id
+    cluster.operate(run)
+    assert (definitions.read_database(cluster.server).locale, cluster.list_running()[1].id) == (stored, server)
+    assert "bypass row security" in warnings[0]
 
 
 def test_setting_is_stored_only_when_server_accepts_it() -> None:

@@ -44,6 +44,11 @@ def can_run_database(node: Node, database: Database, architectures: Sequence[str
     )
 
 
+def list_outdated_nodes(nodes: Iterable[Node]) -> list[str]:
+    """Return the names of the nodes whose servers lack roles, settings, and locales, which are as new as operations."""
+    return sorted(each.name for each in nodes if not has_capability(each, NodeCapability.STORED_OPERATIONS))
+
+
 def select_download_nodes(able: Collection[NodeId], usage: Iterable[NodeUsage], size_bytes: int) -> set[NodeId]:
     """Return the nodes for a copy of an archive. It must not fill a disk, which may also have a database's data."""
     disks = ((each.node_id, disk) for each in usage for disk in each.disks)

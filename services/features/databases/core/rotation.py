@@ -11,10 +11,9 @@ from swarmbus.dispatcher.core.base.results import derive_object_id
 from swarmbus.features.databases.core.attaching import list_attached_databases
 from swarmbus.features.databases.core.definitions import get_app_secret_name, parse_database
 from swarmbus.features.databases.core.logins import format_login_template
-from swarmbus.features.databases.core.service_keys import CONFIGURATION, DEFINITION
-from swarmbus.features.databases.core.specs import build_attachment, build_configuration
+from swarmbus.features.databases.core.specs import build_attachment, with_definition
 from swarmbus.features.databases.core.variable_templates import check_templates
-from swarmbus.features.databases.records import APP_ROLE, Configuration, Database, Engine
+from swarmbus.features.databases.records import APP_ROLE, Database, Engine
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
@@ -44,9 +43,7 @@ def get_password_id(spec: ServiceSpec, name: str) -> str:
 
 def with_next_password(server: ServiceSpec, password_hash: str) -> ServiceSpec:
     """Return a server's spec at the start of a rotation or, with an empty hash, at its end. No task restarts."""
-    database = replace(
-        parse_database(server), next_password_hash=password_hash, remote_backup=None, lacks_host_name=False
-    )
+    database = replace(parse_database(server), next_password_hash=password_hash)
     database = replace(database, alternates_logins=database.engine is Engine.POSTGRES)
     current = get_password_id(server, database.name)
     versions = server.annotations.labels.get(RELOADED_SECRET_LABEL, "").split()
@@ -54,19 +51,18 @@ def with_next_password(server: ServiceSpec, password_hash: str) -> ServiceSpec:
     if password_hash:
         versions.append(get_version_id(password_hash))
     labels = {**server.annotations.labels, RELOADED_SECRET_LABEL: " ".join(versions[-_VERSIONS_MAX:])}
-    server = DEFINITION.write(replace(server, annotations=replace(server.annotations, labels=labels)), database)
-    configuration = build_configuration(database)
-    return CONFIGURATION.write(server, None if configuration == Configuration() else configuration)
+    return with_definition(replace(server, annotations=replace(server.annotations, labels=labels)), database)
 
 
 def with_alternating_login(spec: ServiceSpec, database: Database) -> ServiceSpec:
     """Return a client's spec in which the login follows the password. Raises FailedPrecondition if it can't."""
     secret = get_app_secret_name(database.name)
     login, password = format_login_template(secret), f'{{{{secret "{secret}"}}}}'
-    replacements, is_fixed = dict[str, str](), False
+    replacements, is_fixed, has_user = dict[str, str](), False, False
     for link in (each for each in list_attached_databases(spec) if each.name == database.name):
         check_templates(link.templates)
         text = "".join(link.templates.values())
+        has_user |= "{user}" in text
         is_fixed |= "{password}" in text and "{user}" not in text
         for is_on_network in (False, True):
             old, new = (
@@ -78,6 +74,13 @@ def with_alternating_login(spec: ServiceSpec, database: Database) -> ServiceSpec
         replacements.get(each, each).replace(f"//{APP_ROLE}:{password}", f"//{login}:{password}")
         for each in spec.task.container.env
     )
+    # A variable of the service's own can have the password or the path of its file, next to a fixed user name.
+    own = set(env) - set(replacements.values())
+    files = tuple(
+        f"/{x.target.name.rpartition('/')[2]}" for x in spec.task.container.secrets if x.secret_name == secret
+    )
+    if not (has_user or any(login in each and password not in each for each in own)):
+        is_fixed |= any(login not in each and (f'"{secret}"' in each or each.endswith(files)) for each in own)
     if is_fixed or not any(login in each for each in env):
         name = spec.annotations.name
         error = FailedPrecondition(

@@ -210,6 +210,13 @@ def build_configuration(database: Database) -> Configuration:
     )
 
 
+def with_definition(server: specs.ServiceSpec, database: Database) -> specs.ServiceSpec:
+    """Return a server's spec with another definition and configuration in its labels. No task restarts."""
+    server = DEFINITION.write(server, replace(database, remote_backup=None, lacks_host_name=False))
+    configuration = build_configuration(database)
+    return CONFIGURATION.write(server, None if configuration == Configuration() else configuration)
+
+
 def build_server_spec(
     database: Database, references: References, origin: Origin | None = None, *, node_id: NodeId | None = None
 ) -> specs.ServiceSpec:

@@ -37,8 +37,13 @@ def prepare_configuration(database: Database, current: Database | None) -> Datab
     # Other data has its own stored passwords, which an unfinished rotation would keep valid.
     if current is None or current.instance.data_volume != database.instance.data_volume:
         database = replace(database, next_password_hash="")
-    is_needed = replace(build_configuration(database), locale="") != Configuration()
+    is_needed = _select_reloaded(database) != Configuration()
     return replace(database, roles=roles, is_reloadable=database.is_reloadable or is_needed)
+
+
+def _select_reloaded(database: Database) -> Configuration:
+    """Return the configuration that a running server applies. It reads the locale only to create its data."""
+    return replace(build_configuration(database), locale="")
 
 
 async def send_configuration(
@@ -66,8 +71,13 @@ async def send_configuration(
 async def reconfigure(
     context: Context, old: Database | None, new: Database, next_password: str = "", adopted_hash: str = ""
 ) -> AsyncIterator[None]:
-    """Apply a changed configuration, which the block stores."""
-    if old is None or not old.is_reloadable or build_configuration(old) == build_configuration(new):
+    """Apply a changed configuration, which the block stores. A server whose data is replaced need not respond."""
+    if (
+        old is None
+        or not old.is_reloadable
+        or old.instance.data_volume != new.instance.data_volume
+        or _select_reloaded(old) == _select_reloaded(new)
+    ):
         yield
         return
     client = context.client
@@ -101,7 +111,7 @@ async def check_configuration(context: Context, name: str) -> None:
     sent = Configuration()
     # Another command can change the definition during a request, which would then undo that change.
     while (database := read_database(await context.client.services.get(name))) and database.is_reloadable:
-        if (wanted := build_configuration(database)) == sent:
+        if (wanted := _select_reloaded(database)) == sent:
             return
         await send_configuration(context, database)
         sent = wanted

@@ -15,18 +15,23 @@ from pathlib import PurePosixPath
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.databases.core import inheritance
-from swarmbus.features.databases.core.definitions import read_database
+from swarmbus.features.databases.core.definitions import parse_database, read_database
+from swarmbus.features.databases.core.placement import list_outdated_nodes
+from swarmbus.features.databases.core.settings import find_locale_problems
+from swarmbus.features.databases.core.specs import with_definition
 from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, ImportOptions, ImportResult, Program
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.differences import print_differences
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError, reject
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import LogStream, TaskState
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
@@ -118,6 +123,11 @@ async def import_database(
         if database.engine is not Engine.POSTGRES:
             raise FailedPrecondition(f"cannot import into {name}: only PostgreSQL supports imports")
         task = await lifecycle.find_server_task(context, database)
+        for node in list_outdated_nodes(each for each in await context.list_nodes() if each.id == task.node_id):
+            context.output.print_to_stderr(
+                f"warning: node {node} runs an earlier version, whose import omits roles and grants, and lets app bypass "
+                f"row security; to keep them, run `swarmctl node upgrade {node}`, and import into a new database"
+            )
         first = await anext(source, b"")
         if not first:
             raise FailedPrecondition(f"cannot import into {name}: the input is empty")
@@ -132,7 +142,27 @@ async def import_database(
             arguments = [locale, msgspec.json.encode(options).decode()]
         result = await _run_importer(context, database, task.id, first, source, arguments)
     context.output.on_interrupt = ""
+    if result.tables and result.locale != database.locale:
+        await _store_locale(context, replace(database, locale=result.locale))
     return result
+
+
+async def _store_locale(context: Context, imported: Database) -> None:
+    """Record the data's locale, which previews inherit, and which a stack file must match."""
+
+    def with_locale(server: ServiceSpec) -> ServiceSpec:
+        stored = parse_database(server)
+        if stored.instance.data_volume != imported.instance.data_volume:
+            return server
+        return with_definition(server, replace(stored, locale=imported.locale))
+
+    try:
+        reject(find_locale_problems(imported))
+        await context.client.services.update(imported.name, with_locale)
+    except SwarmError as error:
+        print_differences(
+            context, [f"cannot store the locale of {imported.name}, so previews can sort differently: {error}"]
+        )
 
 
 async def _run_importer(

@@ -227,6 +227,7 @@ def _strip_node_details(node: Node) -> Node:
         NodeCapability.RUNTIMES,
         NodeCapability.SECRET_VARIABLES,
         NodeCapability.LEASES,
+        NodeCapability.STORED_OPERATIONS,
     }
     labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}
     visible = NodeDescription(
