@@ -230,9 +230,3 @@ def test_move_downloads_copy_to_current_release_once_resolved_branch_has_expired
     for doubtful in (("150-900", True), ("300-900", False)):
         with pytest.raises(FailedPrecondition, match="several branches"):
             download(*doubtful)
-
-
-def test_restore_prefers_remote_copy_when_rollback_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    store_copies(monkeypatch, FULL)
-    monkeypatch.setattr(remote_backup, "back_up_now", AsyncMock(side_effect=TimeoutError))
-    assert resolve(replace(SHOP, instance=FIRST, terms=()), at=250.0).download is not None

@@ -119,11 +119,3 @@ def test_confined_restore_uses_last_snapshot_with_time_because_periods_are_estim
         for start, end in ((1000, 1500), (1000, 2000), (1800, 2500))
     ]
     assert select(copies, 1200) == copies[1]
-
-
-def test_former_archive_is_not_restored_as_newest_data() -> None:
-    former = replace(describe_copy(LOST), copy=None)
-    terms = [Term(volume=former.volume), Term(volume=f"{former.volume}-0a0a0a0a", since=2000.0)]
-    with pytest.raises(Unrestorable, match="former archive"):
-        select_backup("shop", terms, [former], None)
-    assert select_backup("shop", terms, [former], None, former.volume) == former

@@ -159,8 +159,6 @@ def select_backup(
     # The running archiver's data is what the name has now, whatever another disk has written.
     is_current = at is None and best.copy is None
     if is_current and best.volume != volume:
-        raise Unrestorable("only its former archive is available, which lacks the later changes")
-    if is_current and best.volume != volume:
         raise Unrestorable(f"its former archive {best.volume} has no data after {format_timestamp(best.last_at)}")
     for each in () if is_current else sorted({x.series for x in own} if at is not None else {best.series}):
         if fork := _find_fork(own, each, at):

@@ -89,7 +89,6 @@ class _Search:
         self.unrelated: list[Backup] = []
         """The snapshots of other databases that had the name, which only the user can choose."""
         self.outages: list[str] = []
-        self.may_be_rolled_back = False
         self.unchecked = ""
         """The archive whose check for a disk rollback has failed."""
 
@@ -212,10 +211,6 @@ async def _find_backups(search: _Search, source: Database) -> None:
             search.outages.append(outage)
     candidates = [each for each in search.owners if not wanted or history.is_same_instance(each, wanted)]
     await _find_copies(search, source, has_archive=bool(candidates))
-    has_copy = any(each.volume == wanted and each.covers(request.at) for each in search.backups)
-    if search.may_be_rolled_back and request.at is not None and has_copy:
-        search.outages.append("the archive was not checked for a rollback")
-        return
     for volume in sorted(candidates, key=lambda each: each != wanted):
         await _add_archive(search, volume, waits=volume == wanted == current)
         if wanted and search.backups[-1].covers(request.at):
