@@ -109,6 +109,10 @@ def test_database_of_previous_release_is_served_and_restored_after_upgrade(
         assert list_accessible_paths(state) == []
         assert db.query("shop", "insert into orders values (4, 'oil')", ORDERS) == "2:jam 3:rye 4:oil"
 
+        # This comes first, because `db stop` recreates the backup job, and a restore from the archive runs it.
+        db.run("restore", "shop", "--as", "copied", "--from", bucket, *SECRETS)
+        assert db.query("copied", ORDERS) == "2:jam 3:rye"
+
         # The tasks have kept running, so only a restart makes the current programs open their volumes.
         db.run("stop", "shop")
         db.run("start", "shop")
@@ -116,7 +120,5 @@ def test_database_of_previous_release_is_served_and_restored_after_upgrade(
 
         assert "uses the copy in" not in db.run("restore", "shop", "--as", "earlier", "--at", before_deletion)
         assert db.query("earlier", ORDERS) == "1:tea 2:jam"
-        db.run("restore", "shop", "--as", "copied", "--from", bucket, *SECRETS)
-        assert db.query("copied", ORDERS) == "2:jam 3:rye"
         check_release(swarm, ROOT)
         assert list_accessible_paths(state) == []
