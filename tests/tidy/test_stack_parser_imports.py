@@ -16,7 +16,7 @@ import swarmbus
 SOURCE = Path(swarmbus.__file__).parent
 PURE = (
     "__future__", "base64", "binascii", "collections", "contextlib", "csv", "datetime", "difflib", "enum",
-    "functools", "io.StringIO", "ipaddress", "json", "msgspec", "re", "shlex", "typing", "yaml",
+    "functools", "hashlib", "hmac", "io.StringIO", "ipaddress", "json", "msgspec", "re", "shlex", "typing", "yaml",
     "swarmbus.kit.runtime.text_files.decode_text",
     # The registry imports only the features' parts, which this check covers too.
     "swarmbus.kit.features",

@@ -91,8 +91,13 @@ _SERIALIZED_METHODS = frozenset(
     | {each.call.name for each in list_feature_methods() if each.is_serialized}
 )
 _SELF_AUTHORIZING_METHODS = frozenset(
-    {images.OPEN_STACK_STORE.name, *_LOGIN_METHODS, *(each.name for each in sign_ins.USER_METHODS)}
-    | {stored_operations.START_OPERATION.name, stored_operations.CANCEL_OPERATION.name}
+    {
+        images.OPEN_STACK_STORE.name,
+        *_LOGIN_METHODS,
+        *(each.name for each in sign_ins.USER_METHODS),
+        stored_operations.START_OPERATION.name,
+        stored_operations.CANCEL_OPERATION.name,
+    }
     | {each.call.name for each in list_feature_methods() if each.is_self_authorizing}
 )
 """The methods that write only system objects, whose names and types the caller can't choose."""

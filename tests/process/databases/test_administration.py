@@ -113,6 +113,7 @@ def test_settings_are_reloaded_or_rejected_together(server: DatabaseServer) -> N
     rules = {name: rule for name, rule in ALLOWED_SETTINGS[Engine.POSTGRES].items() if name not in START_SETTINGS}
     for limit in ("least", "most"):
         server.configure(settings={name: str(getattr(x, limit)) for name, x in rules.items() if hasattr(x, limit)})
+    server.query("alter database app set statement_timeout = '30s'")
     server.configure(settings={"work_mem": "9MB", "statement_timeout": "1min", "log_statement": "ddl"})
     for name, text in {"timezone": "Mars/Olympus", "fsync": "off"}.items():
         change = {"configuration": {"settings": {"work_mem": "7MB", name: text}}}

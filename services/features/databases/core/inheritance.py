@@ -30,7 +30,7 @@ def inherit_settings(source: Database, target: Database) -> Database:
 
 def describe_differences(source: Database | None, copy: Database) -> Iterator[str]:
     """Yield a warning for the settings that a copy lacks. ``source`` is None if its definition is unknown."""
-    remedy = f"`swarmctl db update {copy.name}` changes that"
+    remedy = "to add them, see `swarmctl db update --help`"
     if source is None:
         yield f"{copy.name} has none of the original's roles, server settings, memory limit, or standbys: {remedy}"
         return

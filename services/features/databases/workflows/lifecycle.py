@@ -314,15 +314,7 @@ async def apply_database(
         image, architectures = server.spec.task.container.image, list_architectures(server.spec)
     else:
         image, architectures = await ensure_database_image(context, database, origin)
-    references = specs.References(
-        image=image,
-        architectures=architectures,
-        secret_ids={
-            name: (await _ensure_secret(context, database, name, server)).id
-            for name in specs.list_secret_files(database)
-        },
-        network_id=(await _ensure_network(context, database, server)).id if database.has_network else None,
-    )
+    references = await _ensure_references(context, database, server, image, architectures)
     periods = await _fetch_last_periods(context, current, database)
     if current is not None and not has_instance:
         for name in (current.name, get_archiver_name(current.name)):
@@ -338,6 +330,20 @@ async def apply_database(
             references = replace(references, image=image, architectures=architectures)
         is_changed |= await _apply_archiver(context, database, references)
     return is_changed
+
+
+async def _ensure_references(
+    context: Context, database: Database, server: Service | None, image: str, architectures: tuple[str, ...]
+) -> specs.References:
+    return specs.References(
+        image=image,
+        architectures=architectures,
+        secret_ids={
+            name: (await _ensure_secret(context, database, name, server)).id
+            for name in specs.list_secret_files(database)
+        },
+        network_id=(await _ensure_network(context, database, server)).id if database.has_network else None,
+    )
 
 
 def _identify_data(instance: Instance) -> tuple[str, ...]:

@@ -155,13 +155,13 @@ async def probe_destination(context: Context, database: Database, existing: Data
             context, f"a node is too old to test {remote.to}: run `swarmctl db backup {database.name}` afterward"
         )
     except FailedPrecondition as error:
+        error.add_note("the database was not changed: check the destination and its --backup-secret values")
         if not had_key:  # The new key would keep the user from storing that of an existing repository.
             with suppress(SwarmError):
                 await context.client.secrets.remove(records.KEY)
             error.add_note(
                 f"if it has another cluster's backups, first run `swarmctl secret create {records.KEY} FILE`"
             )
-        error.add_note("the database was not changed: check the destination and its --backup-secret values")
         raise
 
 

@@ -235,5 +235,5 @@ async def _stream_output(
     if session.exit_code != 0:
         reason = " / ".join(errors.decode(errors="replace").strip().splitlines()).removeprefix("error: ")
         raise FailedPrecondition(f"cannot {action}: {reason or 'the program was stopped'}")
-    lines = errors.decode(errors="replace").splitlines()
-    print_differences(context, [x.removeprefix("warning: ") for x in lines if x.startswith("warning: ")])
+    for line in errors.decode(errors="replace").splitlines():
+        context.output.print_to_stderr(line)

@@ -30,6 +30,7 @@ from swarmbus.features.databases.core.archive_schedule import RESERVE_BYTES, est
 from swarmbus.features.databases.programs.archive.files import BACKUP_FILE, Archive, require_free_space
 from swarmbus.features.databases.programs.archive.server_session import KEEPALIVES, ServerSession
 from swarmbus.features.databases.programs.archive.tools import Child, Tools
+from swarmbus.kit import portable
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, read_chunks, sync_directory
@@ -125,7 +126,7 @@ def _receive(sender: Child, directory: Path) -> Iterator[bytes]:
 def _enlarge_pipe(pipe: IO[bytes] | None) -> IO[bytes]:
     assert pipe is not None, "an interactive program has pipes"
     with suppress(OSError):  # The user's limit may be lower.
-        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        fcntl.fcntl(pipe, portable.F_SETPIPE_SZ, _PIPE_BYTES)
     return pipe
 
 

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, TypeVar
 
+from swarmbus.kit import portable
 from swarmbus.kit.runtime.log import Log
 
 ResultT = TypeVar("ResultT")
@@ -47,7 +48,7 @@ def _restrict_thread(directory: Path) -> None:
         attributes = struct.pack("=Q", access)
         stack.callback(os.close, ruleset := _call("syscall", _CREATE_RULESET, attributes, len(attributes), 0))
         for path, allowed in ((directory, access), (Path(os.devnull), _WRITE_FILE)):
-            stack.callback(os.close, descriptor := os.open(path, os.O_PATH))
+            stack.callback(os.close, descriptor := os.open(path, portable.O_PATH))
             _call("syscall", _ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed, descriptor), 0)
         _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
         _call("syscall", _RESTRICT_SELF, ruleset, 0)

@@ -93,6 +93,10 @@ def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) 
             raise InvalidArgument("; ".join(errors))
         if _is_standby(admin):
             return
+        # An import stores its source's settings in the database, where they would override the new values.
+        for name in RELOADED_SETTINGS:
+            if new.configuration.settings.get(name) not in {None, old.configuration.settings.get(name)}:
+                admin.execute(f"ALTER DATABASE {APP_DATABASE} RESET {name}")
         _grant_access(task, new.configuration)
         set_up_logins(task, admin, new)
         for name, role in old.configuration.roles.items():
