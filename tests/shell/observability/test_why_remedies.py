@@ -13,13 +13,14 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.command_registry import build_command_parser, list_command_groups
+from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, build_command_parser, list_command_groups
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.blocking import LoopThread
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -211,12 +212,15 @@ def list_commands_in_source() -> Iterator[list[str]]:
 
 def test_every_command_in_remedies_is_accepted_by_parser() -> None:
     parsers = {
-        tuple(parser.prog.split()[1:]): parser
+        tuple(parser.prog.split()[1:]): (parser, tail)
         for group in list_command_groups()
-        for parser in (build_command_parser(group, command) for command in group.load_commands())
+        for parser, tail in ((build_command_parser(group, each), each.tail) for each in group.load_commands())
     }
     commands = list(list_commands_in_source())
     assert len(commands) > 80
     for command in commands:
         length = 2 if tuple(command[:2]) in parsers else 1
-        parsers[tuple(command[:length])].parse_args(command[length:])
+        parser, tail = parsers[tuple(command[:length])]
+        arguments = ["operator" if flag == "--role" else x for flag, x in pairwise(command[length - 1 :])]
+        _, others = parser.parse_known_args(arguments)
+        assert not others or (tail is TrailingArgumentsMode.ARGUMENTS and not others[0].startswith("-")), command

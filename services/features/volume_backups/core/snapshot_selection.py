@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
+from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
 from swarmbus.features.volume_backups.records import REPORTED_BACKUPS_MAX
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import SavedVolume
@@ -37,6 +38,7 @@ _HINT: Final = (
     "use a snapshot ID from `swarmctl volume backups`, a time such as 2026-12-21 or '2026-12-21 14:30 Europe/Berlin',"
     " or an age such as 90s, 3h, or 2d"
 )
+_FULL_ID: Final = 64
 _SHORT_ID: Final = 8
 """Number of leading characters of a snapshot ID that the cluster stores."""
 _LAST_TIME: Final = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
@@ -118,7 +120,7 @@ def build_snapshot_selector(
     if by_id is None:
         raise InvalidArgument.at("--at", "must be a time or a snapshot ID", text, _HINT)
     # Messages about branches have longer IDs, because the cluster may have no record of those snapshots.
-    if is_whole_list and not named and len(text) <= _SHORT_ID:
+    if is_whole_list and not named and len(text) not in {TOKEN_LENGTH, _FULL_ID}:
         raise _no_matching_backup_error(f"volume {volume} has no snapshot with the ID {text!r}", volume)
     return SnapshotSelector(id=named[0], until=0.0) if named and len(text) < _SHORT_ID else by_id
 
