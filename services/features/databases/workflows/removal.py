@@ -27,6 +27,7 @@ from swarmbus.features.databases.workflows.remote_backup import (
     remove_download,
     wait_for_backup,
 )
+from swarmbus.features.databases.workflows.temporary_tasks import remove_volume_readers
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -220,6 +221,7 @@ def _release(spec: ServiceSpec) -> ServiceSpec:
 
 async def remove_volume(context: Context, name: str) -> None:
     """Delete every copy of a volume that no task uses. A copy on a node that is down is abandoned, with a warning."""
+    await remove_volume_readers(context, name)
     key, deadline = VolumeKey(engine="", name=name), context.clock.monotonic() + REPORT_WAIT_S
     nodes = {each.id: each for each in await context.list_nodes()}
     ready = {each.id for each in nodes.values() if each.status.state is NodeState.READY}

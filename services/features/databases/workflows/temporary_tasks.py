@@ -1,22 +1,29 @@
-"""Runs commands in a task that exists only for them."""
+"""Runs commands in a task that exists only for them.
+
+Each caller gets its own service. If a caller is killed, its task expires, and any later caller removes the service.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.operations.context import Context
-from swarmbus.operations.system_services import ONCE
+from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.system_services import ONCE, choose_unused_service_name
 
 LIFETIME_S: Final = 900
 """The task exits after this time if the client can't remove it."""
 _COMMAND: Final = ("sleep", str(LIFETIME_S))
+_NAME: Final = re.compile(r"^list-backups-|-inspection(-\d+)?$")
+_NAME_ATTEMPTS: Final = 20
 _USAGE_EXIT_CODE: Final = 2
 
 
@@ -35,16 +42,16 @@ async def open_temporary_task(
     context: Context, spec: ServiceSpec, action: str
 ) -> AsyncIterator[Callable[[Sequence[str]], Awaitable[bytes]]]:
     """Like ``run_temporary_task``, but yield a function that runs any number of commands."""
-    client, name = context.client, spec.annotations.name
+    client = context.client
     container = replace(spec.task.container, command=_COMMAND, args=())
     spec = replace(spec, task=replace(spec.task, container=container, restart=ONCE))
-    await remove_temporary_task(context, name)
-    created = await client.services.create(spec)
+    await _remove_expired_services(context)
+    created = await _create_service(context, spec)
     try:
         await client.services.wait(created.id)
         running = [each for each in await client.services.tasks(created.id) if each.status.state is TaskState.RUNNING]
         if not running:
-            raise FailedPrecondition(f"cannot {action}: the task of {name} has exited")
+            raise FailedPrecondition(f"cannot {action}: the task of {created.name} has exited")
 
         async def run(command: Sequence[str]) -> bytes:
             code, out, err = await client.exec.run(running[0].id, command)
@@ -59,9 +66,36 @@ async def open_temporary_task(
             await client.services.remove(created.id)
 
 
-async def remove_temporary_task(context: Context, name: str) -> None:
-    """Remove the service that a killed client has left behind."""
-    for service in await context.client.services.list():
-        if service.name == name and service.spec.task.container.command == _COMMAND:
-            with suppress(NotFound):
+async def remove_volume_readers(context: Context, volume: str) -> None:
+    """Remove the temporary tasks on a volume that is about to be deleted, which a leftover would prevent."""
+    for service in await _list_services(context):
+        if any(each.source == volume for each in service.spec.task.container.mounts):
+            with suppress(NotFound, PermissionDenied):
                 await context.client.services.remove(service.id)
+
+
+async def _create_service(context: Context, spec: ServiceSpec) -> Service:
+    async def create() -> Service:
+        name = choose_unused_service_name(await context.client.services.list(), spec.annotations.name)
+        return await context.client.services.create(replace(spec, annotations=replace(spec.annotations, name=name)))
+
+    for _ in range(_NAME_ATTEMPTS - 1):
+        with suppress(AlreadyExists):  # A concurrent command has chosen the same name.
+            return await create()
+    return await create()
+
+
+async def _list_services(context: Context) -> list[Service]:
+    named = (each for each in await context.client.services.list() if _NAME.search(each.name))
+    return [x for x in named if x.spec.task.container.command == _COMMAND and x.spec.task.restart == ONCE]
+
+
+async def _remove_expired_services(context: Context) -> None:
+    services = context.client.services
+    for service in await _list_services(context):
+        if await fetch_cluster_time(context) - service.meta.created_at < LIFETIME_S:
+            continue
+        with suppress(NotFound, PermissionDenied):
+            tasks = await services.tasks(service.id)
+            if not any(TaskState.ASSIGNED <= each.status.state <= TaskState.RUNNING for each in tasks):
+                await services.remove(service.id)
