@@ -230,3 +230,22 @@ def test_move_downloads_copy_to_current_release_once_resolved_branch_has_expired
     for doubtful in (("150-900", True), ("300-900", False)):
         with pytest.raises(FailedPrecondition, match="several branches"):
             download(*doubtful)
+
+
+@pytest.mark.parametrize("is_checked", [True, False])
+def test_restore_offers_each_side_of_rollback_once(monkeypatch: pytest.MonkeyPatch, is_checked: bool) -> None:
+    tags = replace(TAGS, volume=SECOND.archive_volume, since=500.0, first_volume=FIRST.archive_volume)
+    copies = (
+        RemoteCopy(snapshot_id="0" * 64, at=490, tags=TAGS),
+        RemoteCopy(snapshot_id="1" * 64, at=800, tags=tags, branch="a"),
+        RemoteCopy(snapshot_id="2" * 64, at=900, tags=tags, branch="b", forked_at=600, branched_at=900),
+    )
+    repository = remote_backup.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
+    monkeypatch.setattr(remote_backup, "find_copies", AsyncMock(return_value=dict.fromkeys(copies, repository)))
+    monkeypatch.setattr(remote_backup, "reveal_branch", AsyncMock(return_value=is_checked))
+    with pytest.raises(FailedPrecondition, match="several branches") as raised:
+        resolve(replace(SHOP, remote_backup=RemoteBackup(to=repository.to)), at=700.0)
+    hints = {each.partition("@")[2].partition(" --at ")[0]: each for each in raised.value.__notes__}
+    assert list(hints) == (["a", "local"] if is_checked else ["a", "b", "local"])
+    assert "before the rollback, up to snapshot 111111111111 of" in hints["a"]
+    assert ("current data" in hints["local"]) == is_checked

@@ -82,6 +82,12 @@ class Unrestorable(FailedPrecondition):
     """No backup, or more than one, has the data. The message is the reason."""
 
 
+class Branched(Unrestorable):
+    """The instance is known, but several disks have written the backups of its volume."""
+
+    volume = ""
+
+
 class _Record(NamedTuple):
     """The name's terms, as they were known at a time."""
 
@@ -162,7 +168,9 @@ def select_backup(
         raise Unrestorable(f"its former archive {best.volume} has no data after {format_timestamp(best.last_at)}")
     for each in () if is_current else sorted({x.series for x in own} if at is not None else {best.series}):
         if fork := _find_fork(own, each, at):
-            raise Unrestorable(fork)
+            error = Branched(fork)
+            error.volume = each[0]
+            raise error
     if at is not None and best.copy and best.copy.tags.is_confined and best.copy.tags.periods:
         # These periods end at the upload, even if the archiver was behind. A later snapshot has at least the same WAL.
         return max((x for x in covering if _is_same_branch(x, best)), key=lambda each: each.last_at)
@@ -206,7 +214,32 @@ def list_choices(backups: Sequence[Backup], at: float | None) -> Iterator[Choice
             seconds = (floor(x) + 0.999999 for each in periods for x in (each.start, each.end - 1) if 0 < x < inf)
             covered = (x for x in seconds if at < group[-1].last_at and any(each.covers(x) for each in group))
             nearest = min(((abs(x - at), x) for x in covered), default=(0.0, None))[1]
-        yield Choice(instance, nearest, _format_range(min(each.start for each in periods), group[-1].last_at))
+        times = _format_range(min(each.start for each in periods), group[-1].last_at)
+        yield Choice(instance, nearest, f"the data that was backed up {times}")
+
+
+def list_branch_choices(backups: Sequence[Backup], at: float | None, volume: str, uploaded: str) -> Iterator[Choice]:
+    """Like ``list_choices``, but only for the instance of a branched volume, and with the origin of each branch.
+
+    ``uploaded`` is the archive that has just been copied, if any. It replaces the branch that it has written.
+    """
+    own = [each for each in backups if each.periods and history.is_same_instance(each.volume, volume)]
+    copies = sorted((x.copy for x in own if x.copy and x.volume == volume), key=lambda each: each.at)
+    heads, newest = {f"{volume}@{each.branch}": each for each in copies}, copies[-1]
+    is_comparable = len({each.series for each in own if each.copy and each.volume == volume}) == 1
+    is_rollback = is_comparable and all(x.branch == newest.branch or x.at < newest.branched_at for x in copies)
+    has_archive = any(x.copy is None and x.volume == volume == uploaded and x.covers(at) for x in own)
+    for choice in list_choices(own, at):
+        text, head = choice.description, heads.get(choice.instance)
+        if choice.instance == f"{uploaded}@{LOCAL}":
+            text = "the history of the current data"
+        elif head is not None:
+            if is_rollback and head is newest and has_archive:
+                continue
+            side = "after" if head is newest else "before"
+            origin = f"the data from {side} the rollback" if is_rollback else "the branch"
+            text = f"{origin}, up to snapshot {head.snapshot_id[:12]} of {format_timestamp(head.at)}"
+        yield choice._replace(description=text)
 
 
 def format_periods(periods: Sequence[Period]) -> str:

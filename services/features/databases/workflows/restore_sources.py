@@ -124,7 +124,7 @@ async def resolve_source(context: Context, request: SourceRequest) -> RestoreSou
     try:
         found = await _select_source(search)
     except Unrestorable as reason:
-        raise await _build_error(search, source, str(reason)) from None
+        raise await _build_error(search, source, reason) from None
     if source is not None and source.engine is Engine.POSTGRES and found.download is not None:
         cause = " and ".join(search.outages) or "no archive in the cluster has that data"
         if any(each.copy is None and each.covers(request.at) for each in search.backups) and not search.outages:
@@ -390,16 +390,19 @@ def _describe_remote(
     )
 
 
-async def _build_error(search: _Search, source: Database | None, reason: str) -> FailedPrecondition:
-    request = search.request
+async def _build_error(search: _Search, source: Database | None, cause: Unrestorable) -> FailedPrecondition:
+    request, reason, backups = search.request, str(cause), [*search.backups, *search.unrelated]
     if source is not None and source.engine is Engine.VALKEY and await search.context.is_operator():
         reason = "its backups are volume backups, which only an admin can schedule and restore"
     time = "" if request.at is None else f" to {format_timestamp(request.at)}"
     error = FailedPrecondition(f"cannot restore {request.source}{time}: {', and '.join((*search.outages, reason))}")
-    for choice in selection.list_choices([*search.backups, *search.unrelated], request.at):
-        error.add_note(
-            f"for the data that was backed up {choice.description}, run `{_format_command(request, choice)}`"
-        )
+    if isinstance(cause, selection.Branched):
+        uploaded = source.instance.archive_volume if source and source.remote_backup and not search.unchecked else ""
+        choices = selection.list_branch_choices(backups, request.at, cause.volume, uploaded)
+    else:
+        choices = selection.list_choices(backups, request.at)
+    for choice in choices:
+        error.add_note(f"for {choice.description}, run `{_format_command(request, choice)}`")
     if source is not None and not search.repositories and (search.outages or not search.backups):
         former = remote_backup.get_former_name(source)
         choice = Choice(history.get_backed_up_volume(source) if former or request.at is None else "", request.at, "")
