@@ -211,3 +211,12 @@ def test_shortened_history_is_reported_for_one_day() -> None:
     manifest, coverage = make_archive([1], (1, 1))
     manifest = replace(manifest, shortened_at=DAY_S)
     assert [list_codes(manifest, coverage, day * DAY_S) for day in (1.9, 2.1)] == [["archive-shortened"], []]
+
+
+@pytest.mark.parametrize(("days", "frees_space"), [([3], False), ([1, 3], False), ([1, 2, 3], True)])
+def test_shorter_history_is_suggested_only_when_it_frees_space(days: list[int], frees_space: bool) -> None:
+    manifest, coverage = make_archive(days, (1, 3))
+    state = ArchiverState(name="shop", now=3.1 * DAY_S, free_bytes=0)
+    shortened, filling = list_archive_warnings(replace(manifest, shortened_at=state.now), coverage, state)
+    assert ["--history 1d" in each.remedy for each in (shortened, filling)] == [False, frees_space]
+    assert "remote copy" in shortened.remedy

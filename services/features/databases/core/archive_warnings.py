@@ -13,6 +13,7 @@ from swarmbus.features.databases.core.archive_schedule import (
     HOUR_S,
     TEST_INTERVAL_S,
     choose_headroom_bytes,
+    select_expired_backups,
 )
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
@@ -51,7 +52,7 @@ def list_archive_warnings(manifest: Manifest, coverage: Coverage, state: Archive
         *_check_stream(coverage, state),
         *_check_gaps(manifest, coverage, state),
         *_check_jobs(manifest, coverage, state),
-        *_check_disk(manifest, state),
+        *_check_disk(manifest, coverage, state),
     )
 
 
@@ -117,20 +118,22 @@ def _check_jobs(manifest: Manifest, coverage: Coverage, state: ArchiverState) ->
         yield StatusWarning(code="restore-test-overdue", message=message, remedy=retry)
 
 
-def _check_disk(manifest: Manifest, state: ArchiverState) -> Iterator[StatusWarning]:
-    remedy = build_report_remedies(state.name).full_archive.text
+def _check_disk(manifest: Manifest, coverage: Coverage, state: ArchiverState) -> Iterator[StatusWarning]:
+    remedies = build_report_remedies(state.name)
     if manifest.shortened_at is not None and manifest.backups and abs(state.now - manifest.shortened_at) < DAY_S:
         yield StatusWarning(
             code="archive-shortened",
             message=f"the history before {format_timestamp(manifest.backups[0].finished_at)} was deleted early, "
             "because the archive's disk was almost full; this warning expires a day after the deletion",
-            remedy=remedy,
+            remedy=remedies.shortened_history.text,
         )
     # The space for two base backups gives about a day's notice.
     wanted_bytes = 2 * (manifest.backups[-1].stored_bytes if manifest.backups else 0) + choose_headroom_bytes(manifest)
     if state.free_bytes < wanted_bytes:
         message = f"the archive's disk has less than the {format_size(wanted_bytes)} that the next two backups need"
-        yield StatusWarning(code="archive-disk-filling", message=message, remedy=remedy)
+        can_shorten = select_expired_backups(manifest, coverage, history_days=1, now=state.now)
+        remedy = remedies.long_history if can_shorten else remedies.full_archive
+        yield StatusWarning(code="archive-disk-filling", message=message, remedy=remedy.text)
     if state.storage_error:
         yield StatusWarning(
             code="archive-storage-failed",

@@ -19,6 +19,8 @@ class ReportRemedies(NamedTuple):
     wraparound: Remedy
     configuration: Remedy
     full_archive: Remedy
+    long_history: Remedy
+    shortened_history: Remedy
 
 
 def build_report_remedies(name: str) -> ReportRemedies:
@@ -49,6 +51,15 @@ def build_report_remedies(name: str) -> ReportRemedies:
         failed_test=suggest("run ", export, " to have another copy; ", retry),
         failed_storage=suggest("check the disk of the archiver's node; ", logs),
         full_archive=suggest(
+            "free disk space on the archiver's node; ",
+            swarmctl("db ls"),
+            " lists the stopped databases from upgrades and promotions, which you may no longer need",
+        ),
+        shortened_history=suggest(
+            "if the database has a remote copy from before the deletion, an admin can still restore that period with ",
+            swarmctl("db restore", name, "--at", Placeholder("TIME"), "--as", Placeholder("NEW")),
+        ),
+        long_history=suggest(
             "free disk space on the archiver's node, or keep less history with ",
             swarmctl("db update", name, "--history", "1d"),
         ),

@@ -114,7 +114,8 @@ def find_disk_warnings(disk: Disk) -> Iterator[StatusWarning]:
             code="disk-filling",
             message=f"the database's disk has only {format_size(disk.free_bytes)} of {format_size(disk.total_bytes)} "
             "free, and writes fail when it is full",
-            remedy="free space on the node, enlarge its disk, or move the database's volume with `swarmctl volume mv`",
+            remedy="free space on the node, enlarge its disk, or, if there is another node, "
+            "move the database's volume with `swarmctl volume mv VOLUME NODE`",
         )
 
 
