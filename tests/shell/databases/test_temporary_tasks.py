@@ -37,11 +37,11 @@ def test_temporary_tasks_remove_only_own_and_expired_services(monkeypatch: pytes
         monkeypatch.setattr(services, "tasks", AsyncMock(side_effect=lambda x: [] if x in exited else running))
         return (await asyncio.gather(list_names(context), list_names(context)))[0]
 
-    for age_s, kept in ((0, {"list-backups-blog", "sleeper"}), (1000, {"sleeper"})):
+    for age_s, other_names in ((0, {"list-backups-blog", "sleeper"}), (1000, {"sleeper"})):
         barrier = asyncio.Barrier(2)
         monkeypatch.setattr(temporary_tasks, "fetch_cluster_time", AsyncMock(return_value=cluster.now + age_s))
-        assert cluster.run(run_both) == {"shop-inspection", "shop-inspection-2", *kept}
-        assert {each.name for each in cluster.state.services.values()} == kept
+        assert cluster.run(run_both) == {"shop-inspection", "shop-inspection-2", *other_names}
+        assert {each.name for each in cluster.state.services.values()} == other_names
 
 
 def test_volume_removal_removes_leftover_inspection() -> None:
