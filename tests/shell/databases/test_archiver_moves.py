@@ -23,11 +23,11 @@ from swarmbus.features.databases.core.archiver_moves import (
     list_due_operations,
 )
 from swarmbus.features.databases.core.placement import select_download_nodes
-from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.records import Database, RemoteBackup
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT, ArchiveSummary, Period
-from swarmbus.features.databases.workflows import lifecycle, removal
+from swarmbus.features.databases.workflows import lifecycle, remote_backup, removal
 from swarmbus.features.databases.workflows.archiver_moves import EXPIRE_ARCHIVE, MOVE_ARCHIVER
-from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage
 from swarmbus.kit.messages.task_reports import StatusResult
@@ -113,6 +113,24 @@ def test_archiver_stays_when_server_is_lost_too(database: Database) -> None:
     assert cluster.move().error is not None
     cluster.lose_node(cluster.server_node)
     assert (cluster.list_due(DAY_S), cluster.archive) == ([], REQUEST.volume)
+
+
+def test_move_finishes_when_backup_destination_is_lost_too() -> None:
+    cluster = lose_archive()
+    with patch.object(remote_backup, "move_job", side_effect=NotFound("node n2 not found")):
+        assert cluster.move().error is None
+    assert cluster.archive != REQUEST.volume
+
+
+def test_failed_probe_keeps_key_of_repository_that_it_may_have_created() -> None:
+    cluster, database = Cluster(), replace(SINGLE, remote_backup=RemoteBackup(to="s3:http://127.0.0.1:9/bucket"))
+    with (
+        patch.object(remote_backup, "_ensure_restic", return_value="restic"),
+        patch.object(remote_backup, "run_temporary_task", side_effect=FailedPrecondition("cannot lock")),
+        pytest.raises(FailedPrecondition, match="cannot lock"),
+    ):
+        cluster.run(lambda context: remote_backup.probe_destination(context, database, None))
+    assert "backup-key" in {each.name for each in cluster.state.secrets.values()}
 
 
 def test_archiver_stays_when_its_node_returns_during_move() -> None:

@@ -29,6 +29,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import suggest
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -134,7 +135,14 @@ async def _switch(context: Context, switch: ArchiveSwitch, journal: Journal[None
             archiver.id,
             lambda spec: specs.with_moved_archive(spec, request.volume, saved.archive, saved.avoided_node_id),
         )
-    await remote_backup.move_job(context, await lifecycle.get_database(context, request.name), request.volume)
+    try:
+        await remote_backup.move_job(context, await lifecycle.get_database(context, request.name), request.volume)
+    except SwarmError as error:
+        if is_transient(error):
+            raise
+        # The remedy needs the lock. The former job remains, and is reported until then.
+        command = f"swarmctl db update {request.name} --backup-to DESTINATION"
+        journal.warn(f"the new archive has no remote copy ({error}): run `{command}`")
 
 
 async def _discard_download(context: Context, _request: ArchiveRequest, journal: Journal[MoveCheckpoint]) -> None:

@@ -156,11 +156,10 @@ async def probe_destination(context: Context, database: Database, existing: Data
         )
     except FailedPrecondition as error:
         error.add_note("the database was not changed: check the destination and its --backup-secret values")
-        if not had_key:  # The new key would keep the user from storing that of an existing repository.
-            with suppress(SwarmError):
-                await context.client.secrets.remove(records.KEY)
+        if not had_key:  # The new key stays, because the probe may have created a repository with it.
             error.add_note(
-                f"if it has another cluster's backups, first run `swarmctl secret create {records.KEY} FILE`"
+                f"if it has another cluster's backups, first run `swarmctl secret rm {records.KEY}` and "
+                f"`swarmctl secret create {records.KEY} FILE`"
             )
         raise
 
