@@ -13,7 +13,7 @@ The figure is the time between the last restored row and the last acknowledged o
 
 The targets are 15 s for creation, 5 s of lost commits, and twice the baseline plus its replay for a backup or a restore.
 
-Each size also gets a base backup and a restore without a cluster or a load, which is all that ``--archive-only`` runs.
+Each size also gets a base backup and a restore without a cluster or a load. ``--archive-only`` runs only those.
 The targets there are a third of the uncompressed size, 1.5 times the restore time of an uncompressed archive, times that
 grow no faster than the data, and constant memory. For the uncompressed figures, run this file in a checkout of commit
 5cdd0bee3. Memory is the peak sum of the anonymous pages of a task's processes, except for PostgreSQL's server.

@@ -23,7 +23,7 @@ from swarmbus.features.databases.core.archiver_moves import (
     list_due_operations,
 )
 from swarmbus.features.databases.core.placement import select_download_nodes
-from swarmbus.features.databases.records import Database, RemoteBackup
+from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT, ArchiveSummary, Period
 from swarmbus.features.databases.workflows import lifecycle, remote_backup, removal
 from swarmbus.features.databases.workflows.archiver_moves import EXPIRE_ARCHIVE, MOVE_ARCHIVER
@@ -120,17 +120,6 @@ def test_move_finishes_when_backup_destination_is_lost_too() -> None:
     with patch.object(remote_backup, "move_job", side_effect=NotFound("node n2 not found")):
         assert cluster.move().error is None
     assert cluster.archive != REQUEST.volume
-
-
-def test_failed_probe_keeps_key_of_repository_that_it_may_have_created() -> None:
-    cluster, database = Cluster(), replace(SINGLE, remote_backup=RemoteBackup(to="s3:http://127.0.0.1:9/bucket"))
-    with (
-        patch.object(remote_backup, "_ensure_restic", return_value="restic"),
-        patch.object(remote_backup, "run_temporary_task", side_effect=FailedPrecondition("cannot lock")),
-        pytest.raises(FailedPrecondition, match="cannot lock"),
-    ):
-        cluster.run(lambda context: remote_backup.probe_destination(context, database, None))
-    assert "backup-key" in {each.name for each in cluster.state.secrets.values()}
 
 
 def test_archiver_stays_when_its_node_returns_during_move() -> None:

@@ -148,7 +148,7 @@ def test_job_uploads_only_archive_with_base_backup(tmp_path: Path) -> None:
         uploads.PART.plan_upload(tmp_path, environment)
 
 
-def test_unusable_backup_destination_is_rejected_without_leaving_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unusable_backup_destination_is_rejected_and_key_is_retained(monkeypatch: pytest.MonkeyPatch) -> None:
     image = f"127.0.0.1:4250/swarmbus-runtimes/postgres:18@sha256:{'0' * 64}"
     monkeypatch.setattr(remote_backup, "_ensure_restic", AsyncMock(return_value=image))
     monkeypatch.setattr(remote_backup, "run_temporary_task", AsyncMock(side_effect=FailedPrecondition("access denied")))
@@ -156,7 +156,8 @@ def test_unusable_backup_destination_is_rejected_without_leaving_key(monkeypatch
     cluster.run(lambda context: management.check_settings(context, new, SHOP, is_plan=True))
     with pytest.raises(FailedPrecondition, match="access denied"):
         cluster.run(lambda context: management.check_settings(context, new, SHOP))
-    assert not cluster.state.secrets
+    # The probe may have created a repository with this key.
+    assert [each.name for each in cluster.state.secrets.values()] == ["backup-key"]
 
 
 def test_restore_prefers_remote_copy_when_rollback_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -173,7 +173,7 @@ class RemovedArchiveLoop:
 
 
 def suggest_archive_recovery(view: StoreView, server: Service, database: Database) -> Remedy:
-    """Return what to do if a database's archive is permanently lost."""
+    """Return the remedy if a database's archive is permanently lost."""
     name, archive = database.name, _find_archive(view, database)
     if database.is_stopped:
         return suggest(

@@ -45,7 +45,7 @@ def describe_differences(source: Database | None, copy: Database) -> Iterator[st
 
 
 def describe_promotion(candidate: Database, old: Database) -> Iterator[str]:
-    """Yield what changes for the clients of either database, apart from the data."""
+    """Yield the changes for the clients of either database, apart from the data."""
     names = sorted({*candidate.settings, *old.settings})
     differing = [f"setting {x}" for x in names if candidate.settings.get(x) != old.settings.get(x)]
     access = {name: role.access for name, role in old.roles.items()}
