@@ -52,7 +52,8 @@ async def store_change(context: Context, change: Change) -> Database:
     needs_image = change.refreshes_runtime or (change.converts and definitions.is_converting(database))
     if needs_image and not change.allows_downgrade and await keeps_newer_runtime(context, database, server):
         needs_image, change = False, replace(change, refreshes_runtime=False)
-    if needs_image or change.allows_downgrade or definitions.find_source_mount(server.spec):
+    gains_archive = not definitions.has_same_volumes(change.base.instance, database.instance)
+    if needs_image or gains_archive or change.allows_downgrade or definitions.find_source_mount(server.spec):
         images |= await operations.upload_server_image(context, database)
     is_new_job = database.remote_backup != change.base.remote_backup
     images |= await operations.upload_job_image(context, database, is_required=is_new_job)
