@@ -51,10 +51,10 @@ async def upload_runtime_image(
 ) -> int:
     """Upload an image unless a node has it, and return the port of the image store. Raises a SwarmError.
 
-    ``paths`` has the file of each package by digest. The files are needed only after a call of ``fetch_packages``, which
+    ``paths`` has the file of each package by digest. Its entries are needed only after a call of ``fetch_packages``, which
     receives the digests that it can skip.
     """
-    skipped: Container[str] = paths
+    skipped: Container[str] = {each.digest for each in image.list_packages()}
 
     async def prepare(held: Container[str]) -> None:
         nonlocal skipped

@@ -6,10 +6,14 @@ import hashlib
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import certifi
 import pytest
 
+from swarmbus.client.connection import RUNS_ON_LEADER
+from swarmbus.features.databases.records import Engine
+from swarmbus.features.databases.workflows import runtimes
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.packages.downloads import (
     CACHE_VARIABLE,
@@ -106,3 +110,20 @@ def test_package_download_rejects_invalid_settings(mirrored: Path, monkeypatch: 
     monkeypatch.setenv(CACHE_VARIABLE, str(mirrored / "cache"))
     with pytest.raises(FailedPrecondition, match="cannot store tool:1"):
         download()
+
+
+def test_leader_uses_runtime_only_if_cluster_has_its_packages(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ensure(missing: int) -> str:
+        async def upload(context, image, paths, fetch_packages, stack):
+            await fetch_packages([each.digest for each in image.list_packages()][missing:])
+            return 5000
+
+        monkeypatch.setattr(runtimes, "upload_runtime_image", upload)
+        RUNS_ON_LEADER.set(True)
+        with runtimes.reuse_images({}, may_download=False):
+            return await runtimes.ensure_runtime_image(AsyncMock(), {"database": (Engine.VALKEY, 9)})
+
+    monkeypatch.setattr(runtimes, "check_runtime_nodes", lambda *_: None)
+    assert "valkey" in run_async(ensure(0))
+    with pytest.raises(FailedPrecondition, match="lacks the runtime"):
+        run_async(ensure(1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -195,15 +196,18 @@ async def _upload_runtimes(context: Context, runtimes: RuntimeChoices, stack: st
     locks = (lock for choice in runtimes.values() for lock in choose_lock(*choice, stored).values())
     locked = {package.digest: package for lock in locks for package in lock.packages}
     check_runtime_nodes(await context.list_nodes(), image, title, _UPDATE_HINT)
+    paths: dict[str, Path] = {}
 
     async def fetch_packages(held: Container[str]) -> None:
         missing = [locked[each.digest] for each in image.list_packages() if each.digest not in held]
-        if missing and not _MAY_DOWNLOAD.get():
+        if not missing:  # The leader has no package cache, but can use the packages that the cluster has.
+            return
+        if not _MAY_DOWNLOAD.get():
             raise FailedPrecondition(f"the cluster lacks the runtime {title}: `swarmctl db update NAME` uploads it")
         await download_packages(missing, title, context.output.print_to_stderr)
+        paths.update((each.digest, get_package_path(each)) for each in missing)
         if (size_bytes := sum(each.size_bytes for each in missing)) >= MEGABYTE:
             context.output.print_to_stderr(f"uploading {title} to the cluster ({size_bytes / MEGABYTE:.0f} MB)")
 
-    paths = {digest: get_package_path(package) for digest, package in locked.items()}
     port = await upload_runtime_image(context, image, paths, fetch_packages, stack=stack)
     return resolve_runtime_image(runtimes, stack, stored=stored, port=port)
