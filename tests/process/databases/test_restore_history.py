@@ -49,13 +49,13 @@ class History:
         self.db.query("shop", f"insert into orders values ({next(self._ids)})")
 
     @contextmanager
-    def stopped(self, *, start_fails: bool = False) -> Iterator[list[Path]]:
+    def stopped(self, *, start_code: int | None = 0) -> Iterator[list[Path]]:
         """Yield the directories of the data and of the archive."""
         instance, nodes = self.db.list()["shop"]["definition"]["instance"], self.cluster.swarm.nodes.values()
         self.db.run("stop", "shop")
         names = (instance["data_volume"], instance["archive_volume"])
         yield [next(path for x in nodes for path in x.state_dir.glob(f"worker/volumes/{name}")) for name in names]
-        self.db.run("start", "shop", fails=start_fails)
+        self.cluster.swarmctl("db", "start", "shop", code=start_code)
 
     def promote(self) -> None:
         self.db.run("fork", "shop", "--as", "copy")
@@ -70,7 +70,8 @@ class History:
     def lose_archive(self) -> None:
         self.write()
         self.db.run("backup", "shop")
-        with self.stopped(start_fails=True) as (_, archive):
+        # The start warns if the node has already noticed the loss, and fails otherwise.
+        with self.stopped(start_code=None) as (_, archive):
             shutil.rmtree(archive)
             archive.mkdir(mode=0o700)
         # An impatient user accepts the empty directory, which then has the lost archive's name.
