@@ -290,7 +290,8 @@ def test_removing_missing_label_warns_and_succeeds(served: ServedSocket, capsys:
 def test_every_flag_ending_in_rm_is_covered_by_these_tests() -> None:
     found = {(prog, name) for prog, parser in PARSERS.items() for name in list_flags(parser) if name.endswith("-rm")}
     untested = {each for each in found if each[0] != "swarmctl service update" and each[1] != "--label-rm"}
-    assert untested == {("swarmctl volume backup", "--secret-rm")}, "volume backup rejects a missing name"
+    rejecting = {("swarmctl volume backup", "--secret-rm"), ("swarmctl db update", "--role-rm")}
+    assert untested == rejecting, "these flags reject a missing name"
 
 
 SAMPLE_OBJECTS = ("cluster", "node", "service", "secret", "config", "network", "extension", "resource")
