@@ -25,7 +25,7 @@ from swarmbus.web.shell.context import HandlerContext, json_response, read_json_
 from swarmbus.web.shell.web_part import Route, WebPart
 
 STATUS_TIMEOUT_S: Final = 8.0
-_SHOWN_KINDS: Final = frozenset({"database.restore", "database.promote", "database.upgrade"})
+_LISTED_KINDS: Final = frozenset({"database.restore", "database.promote", "database.upgrade"})
 _ENGINES: Final = tuple(f"{engine}:{each}" for engine, versions in ENGINE_VERSIONS.items() for each in versions)
 
 
@@ -48,7 +48,7 @@ class DatabaseHandlers:
         try:
             async with asyncio.timeout(STATUS_TIMEOUT_S):
                 # Read these first, so that the databases are never older than an outcome.
-                stored = [each for each in await list_operations(context) if each.kind in _SHOWN_KINDS]
+                stored = [each for each in await list_operations(context) if each.kind in _LISTED_KINDS]
                 operations = self._commands.list(caller, stored)
                 statuses = await fetch_statuses(context)
         except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition) as error:

@@ -140,7 +140,7 @@ def _choose_clone_step(peers: Peers | None, waited_s: float) -> Step:
 
 
 class SeedState(Value, frozen=True, kw_only=True):
-    """What the seed observes while it is the primary."""
+    """The seed's observations while it is the primary."""
 
     commits_alone: bool
     """``Marker.commits_alone``."""

@@ -439,7 +439,7 @@ async def download_copy(context: Context, download: Download, volume: str, const
 async def download_archive(context: Context, database: Database, volume: str, node_ids: Sequence[NodeId]) -> bool:
     """Restore the newest copy of a lost archive on one of these nodes, and return whether there is a copy.
 
-    This uses only what an admin has stored in the archive's job, and uploads no runtime. Raises FailedPrecondition.
+    This uses only an admin's settings in the archive's job, and uploads no runtime. Raises FailedPrecondition.
     """
     if (job := await _find_job(context, database)) is None:
         return False

@@ -63,7 +63,7 @@ _SURVEY_COST_FACTOR: Final = 100
 """Limits the surveys of a large archive to about 1% of the time."""
 _DURABLE_INTERVAL_S: Final = 60.0
 _COMPRESS_S: Final = 1.0
-"""The time in one turn after which no more segments are compressed."""
+"""The time limit for compressing segments in one turn."""
 _BACKLOG_RESERVE_BYTES: Final = (schedule.RESERVE_BYTES + schedule.STREAM_RESERVE_BYTES) // 2
 """Replaces the headroom while space is about to return, from a test restore or from uncompressed WAL."""
 _RELEASE_S: Final = 60.0
