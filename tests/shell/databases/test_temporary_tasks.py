@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from swarmbus import service_spec
 from swarmbus.features.databases.core.specs import build_inspection_spec
-from swarmbus.features.databases.workflows import removal, temporary_tasks
+from swarmbus.features.databases.workflows import removal
 from swarmbus.kit.model.states import TaskState
+from swarmbus.operations import temporary_tasks
 from swarmbus.operations.context import Context
 from swarmbus.operations.system_services import ONCE
 from tests.unit.databases.test_database_safeguards import DATABASE, Cluster

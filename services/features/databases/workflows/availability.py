@@ -25,11 +25,11 @@ from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle, operations, removal
 from swarmbus.features.databases.workflows.runtimes import fetch_architectures
-from swarmbus.features.databases.workflows.temporary_tasks import run_temporary_task
 from swarmbus.kit.errors import Conflict, FailedPrecondition
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.operations.context import Context
+from swarmbus.operations.temporary_tasks import run_temporary_task
 
 FIRST_SLOT: Final = 1
 HAND_OVER_WAIT_S: Final = 120.0

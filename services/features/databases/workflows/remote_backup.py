@@ -38,11 +38,6 @@ from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
-from swarmbus.features.databases.workflows.temporary_tasks import (
-    UnknownCommand,
-    open_temporary_task,
-    run_temporary_task,
-)
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import snapshot_selection
 from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
@@ -70,6 +65,11 @@ from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stored.kinds import report_warning
+from swarmbus.operations.temporary_tasks import (
+    UnknownCommand,
+    open_temporary_task,
+    run_temporary_task,
+)
 
 SCHEDULE: Final = "*/5 * * * *"
 VALKEY_SCHEDULE: Final = "0 * * * *"

@@ -27,7 +27,6 @@ from swarmbus.features.databases.workflows.remote_backup import (
     remove_download,
     wait_for_backup,
 )
-from swarmbus.features.databases.workflows.temporary_tasks import remove_volume_readers
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -49,6 +48,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.submission import run_operation
+from swarmbus.operations.temporary_tasks import remove_volume_readers
 
 RELEASE_WAIT_S: Final = 30.0
 """The time that stopped tasks get to release a volume or a network."""

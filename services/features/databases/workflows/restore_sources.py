@@ -34,11 +34,11 @@ from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
-from swarmbus.features.databases.workflows.temporary_tasks import UnknownCommand, run_temporary_task
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.temporary_tasks import UnknownCommand, run_temporary_task
 
 CATCH_UP_S: Final = 60.0
 """The longest wait for the archive to receive a recent time, or to get its first base backup."""
