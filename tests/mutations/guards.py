@@ -222,7 +222,7 @@ GUARDS = (
         "unit/cli/test_archives.py",
     ),
     _guard(
-        "cli/backup/file.py",
+        "operations/cluster_backup/file.py",
         "a backup's key derivation cost is too low",
         "COST = 1 << 17",
         "COST = 1 << 14",

@@ -9,8 +9,6 @@ from contextlib import suppress
 from getpass import getpass
 from pathlib import Path
 
-from swarmbus.cli.backup.content import BackupContent, assemble_backup_content
-from swarmbus.cli.backup.file import SALT_BYTES, decrypt_backup, encrypt_backup, read_backup
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
@@ -26,6 +24,8 @@ from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.text_files import format_secret_path, read_text
 from swarmbus.kit.state.tables import Table, get_unique_name
+from swarmbus.operations.cluster_backup.content import BackupContent, assemble_backup_content
+from swarmbus.operations.cluster_backup.file import SALT_BYTES, decrypt_backup, encrypt_backup, read_backup
 
 PASSPHRASE_VARIABLE = "SWARMBUS_BACKUP_PASSPHRASE"
 BYTE_ORDER_MARK = "\ufeff"

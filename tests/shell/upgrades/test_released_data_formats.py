@@ -15,13 +15,13 @@ import pytest
 
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
-from swarmbus.cli.backup.content import assemble_backup_content
-from swarmbus.cli.backup.file import decrypt_backup
 from swarmbus.features.releases.records import decode_releases
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.model.security.sign_ins import decode_sign_ins
 from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth
 from swarmbus.kit.state.tables import TABLE_OF
+from swarmbus.operations.cluster_backup.content import assemble_backup_content
+from swarmbus.operations.cluster_backup.file import decrypt_backup
 from swarmbus.raft.shell.inspection import RaftFileInspector
 from swarmbus.supervisor.shell.known_managers import load_managers
 from tests.support.paths import ROOT

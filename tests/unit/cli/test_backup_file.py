@@ -7,8 +7,6 @@ import random
 
 import pytest
 
-from swarmbus.cli.backup.content import assemble_backup_content
-from swarmbus.cli.backup.file import decrypt_backup, encrypt_backup
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.model.ids import ClusterId, SecretId, ServiceId
@@ -23,6 +21,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
+from swarmbus.operations.cluster_backup.content import assemble_backup_content
+from swarmbus.operations.cluster_backup.file import decrypt_backup, encrypt_backup
 from tests.support.seeds import SEED
 
 SALT = bytes(range(16))

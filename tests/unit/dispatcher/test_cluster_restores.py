@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.ca.core.rotation import find_nodes_pending_rotation
-from swarmbus.cli.backup.file import decrypt_backup
 from swarmbus.client.backups import Backups
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.nodes import update_node
@@ -48,6 +47,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, RestartCondition, Role, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import DOCKER
 from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.operations.cluster_backup.file import decrypt_backup
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, pinned_volume, with_volume
