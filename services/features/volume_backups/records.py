@@ -22,6 +22,19 @@ Only admins can set it.
 """
 KEY: Final = "backup-key"
 """The secret with which backups are encrypted."""
+RECOVERY_KEY: Final = "recovery-key"
+"""The file name of a secret that takes the place of ``KEY`` at the cluster's destination.
+
+With this key, a repository's directory doesn't reveal its name, and reading a repository writes nothing, even a lock.
+"""
+SKIP_UNCHANGED: Final = "SWARMBUS_BACKUP_SKIP_UNCHANGED"
+"""The environment variable that, unless it is empty, makes a job upload unchanged data only once a day.
+
+A run with unchanged data contacts nothing, and reports the snapshots and the warning of the last upload again. So if
+a task completes with ``status.saved``, the last of those has the data as of that task. A new value forces an upload.
+"""
+CLUSTER_RETENTION: Final = ("--keep-last=30", "--keep-hourly=48", "--keep-daily=10")
+"""The retention policy at the cluster's destination. Hours and days without a snapshot don't count."""
 BACKUP_SERVER_SECRET: Final = "backup-door"
 """The secret that authenticates access to backup directories on nodes."""
 CONSISTENT_SUFFIX: Final = ".consistent"
@@ -73,6 +86,10 @@ STARTED_TAG_PREFIX: Final = "swarmbus-started-"
 """Tag prefix of a snapshot. The Unix time follows at which the backup, including its ``before`` hook, started."""
 RESTIC_RUNTIME: Final = "restic"
 """The name of the runtime with ``bin/restic``. A task without that runtime uses the restic of its node."""
+RESTIC_PACKAGES: Final = ("restic", "openssh", "ca-certificates")
+"""The conda packages that such a runtime needs."""
+INSPECT_REPOSITORY: Final = ("swarmctl", "volume", "inspect-repository")
+"""Takes the arguments of ``LIST_SNAPSHOTS``, and prints a ``Listing``. A failure to list is part of that result."""
 LIST_SNAPSHOTS: Final = ("swarmctl", "volume", "list-snapshots")
 PROBE: Final = ("swarmctl", "volume", "probe")
 READ_SNAPSHOT_FILE: Final = ("swarmctl", "volume", "read-file")

@@ -19,6 +19,8 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.runtime_images import RuntimeImage
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import ImageUploadSource, upload_image
+from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
+from swarmbus.operations.packages.locks import LockedRuntime
 
 
 def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, hint: str = "") -> None:
@@ -39,6 +41,36 @@ def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, 
         error = FailedPrecondition(f"cannot run {title}: no node can install runtimes")
         error.add_note("a node needs this version of swarmbus, the process driver, and glibc; see `swarmctl node ls`")
         raise error
+
+
+async def upload_locked_image(
+    context: Context,
+    image: RuntimeImage,
+    locks: Iterable[LockedRuntime],
+    title: str,
+    *,
+    stack: str = "",
+    offline_remedy: str = "",
+) -> int:
+    """Download and upload the packages that the cluster lacks, and return the store's port. Raises a SwarmError.
+
+    With ``offline_remedy``, nothing is downloaded, and a missing package causes an error with that text.
+    """
+    locked = {package.digest: package for lock in locks for package in lock.packages}
+    paths: dict[str, Path] = {}
+
+    async def fetch_packages(held: Container[str]) -> None:
+        missing = [locked[each.digest] for each in image.list_packages() if each.digest not in held]
+        if not missing:  # The leader has no package cache, but can use the packages that the cluster has.
+            return
+        if offline_remedy:
+            raise FailedPrecondition(f"the cluster lacks the runtime {title}: {offline_remedy}")
+        await download_packages(missing, title, context.output.print_to_stderr)
+        paths.update((each.digest, get_package_path(each)) for each in missing)
+        if (size_bytes := sum(each.size_bytes for each in missing)) >= MEGABYTE:
+            context.output.print_to_stderr(f"uploading {title} to the cluster ({size_bytes / MEGABYTE:.0f} MB)")
+
+    return await upload_runtime_image(context, image, paths, fetch_packages, stack=stack)
 
 
 async def upload_runtime_image(

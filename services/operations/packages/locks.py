@@ -8,6 +8,7 @@ from typing import Annotated, Final
 import msgspec
 
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimePackage
 
 WHEEL_SOURCE: Final = "wheel"
 
@@ -32,6 +33,12 @@ class LockedRuntime(Value, frozen=True, kw_only=True):
     """The full version of the main package, such as ``18.6``."""
     glibc: tuple[int, int]
     packages: tuple[LockedPackage, ...]
+
+    def to_runtime(self) -> Runtime:
+        packages = (
+            RuntimePackage(file_name=x.file_name, digest=x.digest, size_bytes=x.size_bytes) for x in self.packages
+        )
+        return Runtime(packages=tuple(packages), glibc=self.glibc)
 
 
 def read_pip_lock() -> LockedPackage:

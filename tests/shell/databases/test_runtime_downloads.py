@@ -15,6 +15,7 @@ from swarmbus.client.connection import RUNS_ON_LEADER
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows import runtimes
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.operations.images import runtime_upload
 from swarmbus.operations.packages.downloads import (
     CACHE_VARIABLE,
     MIRROR_VARIABLE,
@@ -118,7 +119,7 @@ def test_leader_uses_runtime_only_if_cluster_has_its_packages(monkeypatch: pytes
             await fetch_packages([each.digest for each in image.list_packages()][missing:])
             return 5000
 
-        monkeypatch.setattr(runtimes, "upload_runtime_image", upload)
+        monkeypatch.setattr(runtime_upload, "upload_runtime_image", upload)
         RUNS_ON_LEADER.set(True)
         with runtimes.reuse_images({}, may_download=False):
             return await runtimes.ensure_runtime_image(AsyncMock(), {"database": (Engine.VALKEY, 9)})

@@ -19,7 +19,7 @@ from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.requirements import has_required_tools
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.image_names import CLUSTER_IMAGES_PORT, STACK_IMAGES_PORT, encode_stack_name
-from swarmbus.kit.model.workloads.runtime_images import RUNTIME_NAMESPACE, Runtime, RuntimeImage, RuntimePackage
+from swarmbus.kit.model.workloads.runtime_images import RUNTIME_NAMESPACE, Runtime, RuntimeImage
 from swarmbus.operations.packages.locks import WHEEL_SOURCE, LockedRuntime
 
 ENGINE_VERSIONS: Final[Mapping[Engine, tuple[int, ...]]] = {Engine.POSTGRES: (18, 17, 16), Engine.VALKEY: (9,)}
@@ -112,14 +112,10 @@ def resolve_runtime_image(
 
 
 def _to_runtime(locked: LockedRuntime) -> Runtime:
-    packages = (
-        RuntimePackage(file_name=each.file_name, digest=each.digest, size_bytes=each.size_bytes)
-        for each in locked.packages
-    )
     # PostgreSQL lets an application create an extension only if the extension's own control file allows it.
     trusted = TRUSTED_BY_RUNTIME if any(each.name == "postgresql" for each in locked.packages) else ()
     appended = {f"share/extension/{name}.control": "\ntrusted = true\n" for name in trusted}
-    return Runtime(packages=tuple(packages), glibc=locked.glibc, appended=appended)
+    return replace(locked.to_runtime(), appended=appended)
 
 
 def _read_file(name: str) -> bytes:

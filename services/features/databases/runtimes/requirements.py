@@ -11,19 +11,19 @@ from contextlib import suppress
 from typing import Final
 
 from swarmbus.features.databases.records import Engine
+from swarmbus.features.volume_backups.records import RESTIC_PACKAGES
 from swarmbus.kit.errors import NotFound
 from swarmbus.operations.packages.locks import LockedRuntime
 
 PYTHON: Final = "3.13"
 _SERVERS: Final = {Engine.POSTGRES: "postgresql", Engine.VALKEY: "valkey-server"}
-_RESTIC: Final = ("restic", "openssh", "ca-certificates")
 _BARMAN: Final = ("psycopg2", "python-dateutil", "zstandard", "rsync", "file")
 """Only the archivers of 0.4.0 run Barman. Later ones need the program zstd, on which zstandard depends."""
 _PATRONI: Final = ("psutil", "pyyaml")
 """Its other requirements are a wheel, or are only for patronictl, which swarmbus doesn't run."""
 _TOOLS: Final[Mapping[Engine, tuple[str, ...]]] = {
-    Engine.POSTGRES: ("pgvector", f"python={PYTHON}", *_BARMAN, *_PATRONI, *_RESTIC),
-    Engine.VALKEY: _RESTIC,
+    Engine.POSTGRES: ("pgvector", f"python={PYTHON}", *_BARMAN, *_PATRONI, *RESTIC_PACKAGES),
+    Engine.VALKEY: RESTIC_PACKAGES,
 }
 _NSS_WRAPPER: Final = "nss_wrapper"
 """Supplies the passwd entry that initdb and Barman require, on a node without a sandbox. Arm has no such package."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -32,8 +31,7 @@ from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
-from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_runtime_image
-from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
+from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_locked_image
 from swarmbus.operations.stored.kinds import report_warning
 
 _UPDATE_HINT: Final = "as an admin, run `swarmctl db update-engines`"
@@ -194,20 +192,7 @@ async def _upload_runtimes(context: Context, runtimes: RuntimeChoices, stack: st
     image = build_runtime_image(runtimes, stored)
     title = name_runtime_image(runtimes, stored).rpartition("/")[2].partition("_")[0]
     locks = (lock for choice in runtimes.values() for lock in choose_lock(*choice, stored).values())
-    locked = {package.digest: package for lock in locks for package in lock.packages}
     check_runtime_nodes(await context.list_nodes(), image, title, _UPDATE_HINT)
-    paths: dict[str, Path] = {}
-
-    async def fetch_packages(held: Container[str]) -> None:
-        missing = [locked[each.digest] for each in image.list_packages() if each.digest not in held]
-        if not missing:  # The leader has no package cache, but can use the packages that the cluster has.
-            return
-        if not _MAY_DOWNLOAD.get():
-            raise FailedPrecondition(f"the cluster lacks the runtime {title}: `swarmctl db update NAME` uploads it")
-        await download_packages(missing, title, context.output.print_to_stderr)
-        paths.update((each.digest, get_package_path(each)) for each in missing)
-        if (size_bytes := sum(each.size_bytes for each in missing)) >= MEGABYTE:
-            context.output.print_to_stderr(f"uploading {title} to the cluster ({size_bytes / MEGABYTE:.0f} MB)")
-
-    port = await upload_runtime_image(context, image, paths, fetch_packages, stack=stack)
+    remedy = "" if _MAY_DOWNLOAD.get() else "`swarmctl db update NAME` uploads it"
+    port = await upload_locked_image(context, image, locks, title, stack=stack, offline_remedy=remedy)
     return resolve_runtime_image(runtimes, stack, stored=stored, port=port)

@@ -60,6 +60,10 @@ class Lineage(Value, frozen=True, kw_only=True):
         return tuple(f"{_TAG_PREFIX}{name}={value}" for name, value in msgspec.structs.asdict(self).items() if value)
 
 
+class SnapshotSummary(Struct, frozen=True):
+    total_bytes_processed: int = 0
+
+
 class Snapshot(Struct, frozen=True):
     """A snapshot as restic lists it."""
 
@@ -69,6 +73,12 @@ class Snapshot(Struct, frozen=True):
     tags: tuple[str, ...] | None = None
     original: str | None = None
     """The snapshot's ID before its tags were changed. restic assigns a new ID when tags change."""
+    summary: SnapshotSummary | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the files, or 0 if a restic before 0.17 wrote or listed the snapshot."""
+        return 0 if self.summary is None else self.summary.total_bytes_processed
 
     @property
     def created_at(self) -> float:

@@ -17,6 +17,11 @@ class UploadPlan(Value, frozen=True, kw_only=True):
     """More tags for the snapshot. They can't contain commas."""
     skip_reason: str = ""
     """If set, the job logs this and succeeds without contacting the destination. The backup still becomes overdue."""
+    fingerprint: str | None = None
+    """For a job with ``SKIP_UNCHANGED``, a text that changes whenever the data does. ``tags`` aren't compared.
+
+    None selects the metadata of the volume's files. An empty string forces an upload.
+    """
 
 
 class UploadsPart(FeaturePart, frozen=True, kw_only=True):
