@@ -67,6 +67,15 @@ class Backups:
             written += (await self._connection.call(RESTORE, request)).written
         return written
 
+    async def recover(self, batches: Iterable[tuple[StoredObject, ...]], *, at: float) -> None:
+        """Store objects of a lost cluster that were adapted to this one, in order. It is safe to retry.
+
+        ``at`` is the time of their backup. Unlike ``restore``, this includes users, and pins no volume on its own.
+        """
+        for batch in batches:
+            request = RestoreRequest(objects=batch, at=at, has_local_volumes=True, is_recovery=True)
+            await self._connection.call(RESTORE, request)
+
 
 def _with_image_stores_last(parts: Iterable[BackupItem]) -> Iterator[BackupItem]:
     """Once a store's service exists, nodes delete the images that no restored service needs."""

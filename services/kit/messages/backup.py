@@ -53,6 +53,11 @@ class RestoreRequest(Value, frozen=True, kw_only=True):
     """The time of the backup, or 0 if the client doesn't send it."""
     has_local_volumes: bool = False
     """See ``BackupItem``."""
+    is_recovery: bool = False
+    """Whether the backup's hosts are lost, and the caller has adapted the objects to this cluster.
+
+    Users and the ACME account are then restored too, and a service waits only for the volumes that have a pin.
+    """
 
 
 class RestoreReply(Value, frozen=True, kw_only=True):
