@@ -97,6 +97,8 @@ UNREACHABLE_EXIT_CODE: Final = 5
 """Exit code of a backup that couldn't open its repository or lost the connection to it."""
 RESTORE_TEST_LABEL: Final = "swarmbus.drilled"
 """Label on a backup job with the time and result of its last restore test."""
+OVERRIDES_LABEL: Final = "swarmbus.backup-overrides"
+"""Label on a cluster job that lists the settings that an admin has chosen, which the leader doesn't reset."""
 REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
 

@@ -9,7 +9,12 @@ from swarmbus.dispatcher.core.base.rules_part import RulesPart, SystemTaskRules
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY
 from swarmbus.features.volume_backups.core import stores
 from swarmbus.features.volume_backups.core.backup_loop import clear_backup_history
-from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL, RESTORE_TEST_LABEL, STORE_LABEL
+from swarmbus.features.volume_backups.records import (
+    OVERRIDES_LABEL,
+    RESTORE_TEST_JOB_LABEL,
+    RESTORE_TEST_LABEL,
+    STORE_LABEL,
+)
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore, is_same_repository
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.state.view import StoreView
@@ -28,6 +33,8 @@ class _StoreRules(SystemTaskRules):
 
 
 PART: Final = RulesPart(
-    reserved_labels=dict.fromkeys((RESTORE_TEST_LABEL, RESTORE_TEST_JOB_LABEL, STORE_LABEL), ADMINS_ONLY),
+    reserved_labels=dict.fromkeys(
+        (RESTORE_TEST_LABEL, RESTORE_TEST_JOB_LABEL, STORE_LABEL, OVERRIDES_LABEL), ADMINS_ONLY
+    ),
     system_tasks={Backup: _JobRules(), BackupStore: _StoreRules()},
 )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import ClassVar, Final
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.model.task_declarations import RestoreTask, SystemTask, VolumeTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -54,6 +54,11 @@ class BackupStore(SystemTask, frozen=True, kw_only=True):
     @property
     def data_node_id(self) -> NodeId:
         return self.node_id
+
+
+def is_cluster_job(spec: ServiceSpec) -> bool:
+    """Return whether a service is a backup job that the leader maintains (``core/cluster_jobs.py``)."""
+    return is_background_copy(spec.task) and isinstance(classify_system_task(spec), Backup)
 
 
 def is_same_repository(one: TaskSpec, other: TaskSpec) -> bool:

@@ -31,7 +31,7 @@ from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, REJECTE
 from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL, LOGIN_STACK_LABEL, REGISTRY_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, SHARED_LABEL, STACK_LABEL
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
+from swarmbus.kit.model.storage.local_volumes import BACKGROUND_COPY_LABEL, PIN_LABEL
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.typed_data.keys import RESERVED_LABEL_PREFIX
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
@@ -157,6 +157,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     engine_names.NETWORK_LABEL: ADMINS_ONLY,
     engine_names.NAME_LABEL: ADMINS_ONLY,
     DECLARATION_LABEL: ADMINS_ONLY,
+    BACKGROUND_COPY_LABEL: ADMINS_ONLY,
 }
 """The core's labels. An entry that ends with a dot applies to every label that starts with it."""
 

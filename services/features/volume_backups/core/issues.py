@@ -17,9 +17,12 @@ from swarmbus.dispatcher.core.health.context import (
 )
 from swarmbus.dispatcher.core.health.remedies import format_restart_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
-from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
-from swarmbus.features.volume_backups.core.status import find_worst_backup_problem, latest_backup_time
+from swarmbus.features.volume_backups.core.status import (
+    find_missed_backup_time,
+    find_worst_backup_problem,
+    latest_backup_time,
+)
 from swarmbus.features.volume_backups.core.stores import (
     backup_uses_store,
     find_store_node_outage,
@@ -36,20 +39,16 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
-from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
-
-BACKUP_OVERDUE_S = 86400.0
-"""A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
 
 
 def find_backup_issues(context: IssueContext, job: Service, backup: Backup) -> Iterator[Issue]:
     if not latest_backup_time(job) and backup.volume in _list_volumes_of_unstarted_slots(context.view):
         return
     name, problem = backup.volume.name, find_worst_backup_problem(context.view, job, backup)
-    due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
+    due_at, cause = find_missed_backup_time(context.view, job, context.now), _find_backup_outage_cause(context, backup)
     stalled = _find_stalled_task(context, job)
     finding = None if stalled is None else diagnose_task(context.view, stalled, context.placements, context.now)
     remedy = get_remedy(finding) or suggest("run ", format_restart_command(job), " to start the backup now")
@@ -101,17 +100,6 @@ def _find_stalled_task(context: IssueContext, job: Service) -> Task | None:
     tasks = context.view.tasks_of_service(job.id).values()
     waiting = (task for task in tasks if is_task_active(task) and task.status.state <= TaskState.ASSIGNED)
     return next((task for task in waiting if context.now - task.meta.created_at > STARTUP_OVERDUE_S), None)
-
-
-def _missed_backup_time(job: Service, now: float) -> float:
-    """Return the scheduled time of a job's overdue backup, or 0 if none is overdue."""
-    schedule = get_cron_schedule(job)
-    if schedule is None or schedule.suspended:
-        return 0.0
-    cron, zone = parse_cron(schedule.cron), parse_zone(schedule.time_zone)
-    due = cron.next_due_time(latest_backup_time(job) or job.meta.created_at, zone)
-    following = None if due is None else cron.next_due_time(due, zone)
-    return due if due is not None and now > min(due + BACKUP_OVERDUE_S, following or now) else 0.0
 
 
 def _build_backup_issue(job: Service, volume: str, since: float, text: str, remedy: Remedy) -> Issue:

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.base.object_lookup import find_node
 from swarmbus.dispatcher.core.local_volumes.affinity import iter_local_volume_mounts
 from swarmbus.dispatcher.core.local_volumes.protection import Recovery
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
+from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository
 from swarmbus.features.volume_backups.core.stores import (
     Outage,
@@ -34,7 +35,7 @@ from swarmbus.features.volume_backups.records import (
     format_branch_remedy,
     format_consistency_remedy,
 )
-from swarmbus.features.volume_backups.system_tasks import Backup
+from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import (
@@ -59,10 +60,13 @@ from swarmbus.kit.model.status.legacy_text import (
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
+from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume
 from swarmbus.kit.state.view import StoreView
 
 LISTED_MAX = 10
+BACKUP_OVERDUE_S = 86400.0
+"""A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
 _CONCLUSIVE = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
 
@@ -127,7 +131,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
 
     A failed attempt counts as a problem until a later attempt succeeds.
     """
-    name, ref = backup.volume.name, _format_volume_reference(view, backup.volume)
+    name, ref = backup.volume.name, format_volume_reference(view, backup.volume)
 
     def build_problem(state: str, description: str, remedy: Remedy, since: float = 0.0) -> VolumeProblem:
         return VolumeProblem(
@@ -224,6 +228,29 @@ def latest_backup_time(job: Service) -> float:
     return saved[-1].at if saved else 0.0
 
 
+def get_backed_up_time(view: StoreView, job: Service) -> float:
+    """Return the time up to which a job's backups have the data, or 0 if there is no backup.
+
+    A cluster job that finds its volume unchanged reports the earlier snapshots again, which then count for that run.
+    """
+    attempts = _list_backup_attempts(view, job) if is_cluster_job(job.spec) else ()
+    checks = (
+        each.meta.created_at for each in attempts if each.status.state is TaskState.COMPLETE and each.status.saved
+    )
+    return max(latest_backup_time(job), next(checks, 0.0))
+
+
+def find_missed_backup_time(view: StoreView, job: Service, now: float) -> float:
+    """Return the scheduled time of a job's overdue backup, or 0 if none is overdue."""
+    schedule = get_cron_schedule(job)
+    if schedule is None or schedule.suspended:
+        return 0.0
+    cron, zone = parse_cron(schedule.cron), parse_zone(schedule.time_zone)
+    due = cron.next_due_time(get_backed_up_time(view, job) or job.meta.created_at, zone)
+    following = None if due is None else cron.next_due_time(due, zone)
+    return due if due is not None and now > min(due + BACKUP_OVERDUE_S, following or now) else 0.0
+
+
 def _find_missing_store_outage(view: StoreView, backup: Backup, ref: str) -> Outage | None:
     """Return the outage for a backup job whose backup store service doesn't exist.
 
@@ -266,7 +293,7 @@ def _list_backup_attempts(view: StoreView, job: Service) -> list[Task]:
     ]
 
 
-def _format_volume_reference(view: StoreView, key: VolumeKey) -> str:
+def format_volume_reference(view: StoreView, key: VolumeKey) -> str:
     """Return a volume's name for a command, with its engine if another engine has a volume of that name."""
     is_ambiguous = any(each.name == key.name and each.held.engine != key.engine for each in view.local_volumes.values())
     return get_volume_reference_names(key)[is_ambiguous]

@@ -22,6 +22,7 @@ from swarmbus.features.volume_backups.records import (
     KEY,
     RETENTION_TAG,
     SAVE,
+    SKIP_UNCHANGED,
     STORE,
     STORE_LABEL,
 )
@@ -66,6 +67,7 @@ from swarmbus.kit.model.task_declarations import declare_system_task, update_dec
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
+from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.system_services import (
     ONCE,
     build_secret_reference,
@@ -194,6 +196,16 @@ def with_keep_current(spec: ServiceSpec, now: float) -> ServiceSpec:
     assert kind is not None, "the caller found the job by its kind"
     container = replace(container, env=(*_without_keep_current(container.env), f"{KEEP_CURRENT}={now}"))
     return update_declaration(spec, replace(spec, task=replace(spec.task, container=container)), kind)
+
+
+def with_forced_upload(spec: ServiceSpec) -> ServiceSpec:
+    """Return a job that runs now, and creates a snapshot even if its volume is unchanged."""
+    kind, forced = classify_system_task(spec), with_forced_update(spec)
+    assert kind is not None, "the caller found the job by its kind"
+    request = f"{SKIP_UNCHANGED}={forced.task.force_update + 1}"
+    env = tuple(request if each.partition("=")[0] == SKIP_UNCHANGED else each for each in spec.task.container.env)
+    task = replace(forced.task, container=replace(forced.task.container, env=env))
+    return update_declaration(spec, replace(forced, task=task), kind)
 
 
 def _without_keep_current(env: Iterable[str]) -> tuple[str, ...]:

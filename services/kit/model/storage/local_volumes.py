@@ -26,6 +26,8 @@ from swarmbus.kit.model.value import Value
 
 PIN_LABEL = "swarmbus.keep"
 """The mount label that controls pinning: ``yes`` pins the volume, and ``no`` lets its tasks run on any node."""
+BACKGROUND_COPY_LABEL = "swarmbus.background-copy"
+"""The container label of a backup that the leader maintains for as long as its volume is pinned."""
 NO_PIN_OPTION = "volume-pin=no"
 """The mount option that disables pinning, for a volume that is only a cache."""
 DOCKER = "docker"
@@ -109,6 +111,11 @@ def list_volume_sources(template: TaskSpec) -> list[str]:
     return [name for mount in find_local_volume_mounts(template) for name in list_source_names(mount.source)]
 
 
+def is_background_copy(template: TaskSpec) -> bool:
+    """Return whether a task is a backup that doesn't count as a user of its volume. Only admins can set ``copies``."""
+    return template.copies is not None and BACKGROUND_COPY_LABEL in template.container.labels
+
+
 def can_mount_volume(template: TaskSpec, key: VolumeKey) -> bool:
     """Return whether tasks with this spec could use a volume.
 
@@ -116,7 +123,7 @@ def can_mount_volume(template: TaskSpec, key: VolumeKey) -> bool:
     """
     copied = template.copies
     if copied is not None and (copied.engine, copied.name) == (key.engine, key.name):
-        return True
+        return not is_background_copy(template)
     return get_volume_engine(template.driver) == key.engine and any(
         matches_literal_parts(split_literal_text(source), key.name) for source in list_volume_sources(template)
     )

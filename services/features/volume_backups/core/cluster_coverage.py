@@ -1,0 +1,66 @@
+"""Computes how current the copy of each volume at the cluster's destination is. Does no I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.local_volumes.affinity import describe_volume_wait_reason
+from swarmbus.features.volume_backups.core.cluster_jobs import (
+    VOLUME_KIND,
+    ClusterBackupsPart,
+    ItemCoverage,
+    index_cluster_jobs,
+    list_plain_volumes,
+)
+from swarmbus.features.volume_backups.core.status import (
+    find_missed_backup_time,
+    find_worst_backup_problem,
+    format_volume_reference,
+    get_backed_up_time,
+)
+from swarmbus.features.volume_backups.system_tasks import Backup
+from swarmbus.kit.features import load_parts
+from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_UNREACHABLE
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.status.remedy import get_remedy, suggest, swarmctl
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.state.view import StoreView
+
+STALE_GRACE_S: Final = 300.0
+"""A copy isn't stale until its run is this late, however often the job runs."""
+
+
+def list_coverage(view: StoreView, now: float) -> list[ItemCoverage]:
+    """Return the coverage of all plain volumes and of the features' items, including those without a job."""
+    jobs = index_cluster_jobs(view)
+    volumes = list_plain_volumes(view.services.values(), view.local_volumes.values(), view.configs.values())
+    found = []
+    for key, volume in volumes.items():
+        item = get_job_coverage(view, jobs.get(key), VOLUME_KIND, format_volume_reference(view, key), now)
+        if not item.as_of and (reason := describe_volume_wait_reason(view, [volume])) and volume.move is None:
+            problem = f"{item.name} has no copy: the backup waits for {reason}"
+            item = replace(item, problem=problem, remedy=suggest("run ", swarmctl("why")))
+        if volume.held.made_at or key in jobs:
+            found.append(item)
+    return found + [each for part in load_parts(ClusterBackupsPart) for each in part.list_coverage(view, now)]
+
+
+def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str, now: float) -> ItemCoverage:
+    """Return the coverage of an item, judged only by the runs of its cluster job."""
+    if job is None:
+        return ItemCoverage(kind=kind, name=name)
+    backup = classify_system_task(job.spec)
+    assert isinstance(backup, Backup), "a cluster job is a backup job"
+    item = ItemCoverage(kind=kind, name=name, as_of=get_backed_up_time(view, job))
+    problem = find_worst_backup_problem(view, job, backup)
+    if problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_UNREACHABLE}:
+        is_unreachable = problem.backup_state == BACKUP_UNREACHABLE
+        return replace(item, problem=problem.what, remedy=get_remedy(problem), is_unreachable=is_unreachable)
+    if 0 < find_missed_backup_time(view, job, now) < now - STALE_GRACE_S:
+        last = f"the last one is from {format_timestamp(item.as_of)}" if item.as_of else "none exists yet"
+        remedy = suggest("to see the reason, run ", swarmctl("why", job.name))
+        return replace(item, problem=f"the backup of {name} is overdue: {last}", remedy=remedy)
+    return item if problem is None else replace(item, problem=problem.what, remedy=get_remedy(problem), is_warning=True)

@@ -1,0 +1,66 @@
+"""Defines the pieces of data that a recovery restores. Checkpoints store these values, which contain no secret."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.value import Value
+
+
+class RecoverySource(Value, frozen=True, kw_only=True):
+    """One cluster's backups. A sequence of sources has a cluster, and then its predecessors, newest first."""
+
+    destination: ClusterDestination
+    until: float | None = None
+    """The time up to which the snapshots count, or None if all do."""
+
+    def limit_time(self, at: float | None) -> float | None:
+        """Return the latest time that a request for ``at`` may use in this source, or None for any time."""
+        return min((each for each in (at, self.until) if each is not None), default=None)
+
+
+class ProblemKind(StrEnum):
+    NO_COPY = "no-copy"
+    """No source has a copy at or before the requested time."""
+    AMBIGUOUS = "ambiguous"
+    """The copies have several open branches."""
+    UNREADABLE = "unreadable"
+    """The item's repository is damaged."""
+
+
+class ItemProblem(Value, frozen=True, kw_only=True):
+    """The reason that an item can't be restored."""
+
+    kind: ProblemKind
+    text: str
+    """A clause that names the item."""
+    remedy: Remedy = NO_REMEDY
+
+
+class DataItem(Value, frozen=True, kw_only=True):
+    """A volume or a database, with either its selected copy or a problem."""
+
+    kind: str
+    """The ``DataRecoveryPart.kind`` that restores it."""
+    name: str
+    """Unique within the kind."""
+    service_ids: tuple[ServiceId, ...] = ()
+    """The services that ``recover_item`` restores itself."""
+    volumes: tuple[VolumeKey, ...] = ()
+    source: RecoverySource | None = None
+    snapshot_id: str = ""
+    required_bytes: int = 0
+    as_of: float = 0.0
+    problem: ItemProblem | None = None
+    details: str = ""
+    """Anything else that the part has selected, in its own format."""
+
+
+class RecoveredItem(Value, frozen=True, kw_only=True):
+    as_of: float
+    """The time of the restored data, or 0 if it didn't come from a copy."""
+    warnings: tuple[str, ...] = ()
