@@ -17,7 +17,7 @@ from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages import control
-from swarmbus.kit.messages.method import USER, Empty
+from swarmbus.kit.messages.method import USER, Call, Empty, Reply, Request
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.status.legacy_text import is_final_text
 from swarmbus.kit.runtime.clock import Clock, SystemClock
@@ -396,3 +396,8 @@ async def fetch_gateway_status(client: Client) -> IngressStatus:
     from swarmbus.kit.messages import routes  # noqa: PLC0415 - few commands need these messages
 
     return await client._connection.call(routes.STATUS, Empty())
+
+
+async def call_method(client: Client, method: Call[Request, Reply], request: Request) -> Reply:
+    """Call a feature's method that has no public API."""
+    return await client._connection.call(method, request)

@@ -22,6 +22,7 @@ FEATURES: Final[tuple[str, ...]] = (
     "swarm_migration",
     "databases",
     "dashboard_access",
+    "recovery",
 )
 """The names of the features, in the order in which their parts apply."""
 

@@ -1,0 +1,1 @@
+"""Recovery: backs up a whole cluster to one destination, and recovers it with one kit."""

@@ -1,0 +1,1 @@
+"""The commands for cluster backups and recoveries."""

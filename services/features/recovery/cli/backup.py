@@ -1,0 +1,5 @@
+"""Lists the subcommands that this feature adds to ``swarmctl backup``."""
+
+from __future__ import annotations
+
+COMMANDS = ()

@@ -1,0 +1,1 @@
+"""The decisions of cluster backups and recoveries, without I/O."""

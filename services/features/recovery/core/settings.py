@@ -1,0 +1,77 @@
+"""Reads the settings, the status, and the keys of cluster backups from the cluster state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from swarmbus.features.recovery.messages import KitSecrets
+from swarmbus.features.recovery.records import (
+    DATA_KEY_SECRET,
+    MASTER_KEY_SECRET,
+    RECOVERY_KIND,
+    SETTINGS_NAME,
+    STATUS_NAME,
+    Settings,
+    Status,
+    decode_record,
+    derive_data_key,
+    derive_key_id,
+)
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.records import RECOVERY_KEY
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.objects import Resource, Secret
+from swarmbus.kit.model.specs import FileTarget, SecretReference
+from swarmbus.kit.state.view import StoreView
+
+
+def find_resource(view: StoreView, name: str) -> Resource | None:
+    return next((x for x in view.resources.values() if x.spec.kind == RECOVERY_KIND and x.name == name), None)
+
+
+def find_settings(view: StoreView) -> Settings | None:
+    return decode_record(find_resource(view, SETTINGS_NAME), Settings)
+
+
+def get_status(view: StoreView, settings: Settings) -> Status:
+    """Return the status of the current destination, which is empty before the first upload to it."""
+    status, location = decode_record(find_resource(view, STATUS_NAME), Status), settings.format_location()
+    return status if status is not None and status.location == location else Status(location=location)
+
+
+def read_master_key(view: StoreView, settings: Settings) -> str:
+    """Return the master key. Raises FailedPrecondition unless the user's kit can open what both keys encrypt."""
+    key = read_secret_text(view, MASTER_KEY_SECRET)
+    if derive_key_id(key) != settings.key_id or read_secret_text(view, DATA_KEY_SECRET) != derive_data_key(key):
+        raise FailedPrecondition("a secret with the key of the backups was removed or replaced")
+    return key
+
+
+def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
+    """Return where this cluster writes. Raises FailedPrecondition if a secret is missing, or a key was replaced."""
+    read_master_key(view, settings)
+    return build_destination(settings, view.find_secret_by_name)
+
+
+def build_destination(
+    settings: Settings, find_secret: Callable[[str], Secret | None], cluster_id: str = ""
+) -> ClusterDestination:
+    """Return the destination of a cluster, by default this one. Raises FailedPrecondition if a secret is missing."""
+    references = []
+    for file, name in (*sorted(settings.secrets.items()), (RECOVERY_KEY, DATA_KEY_SECRET)):
+        secret = find_secret(name)
+        if secret is None:
+            raise FailedPrecondition(f"the backups need secret {name}, which does not exist")
+        target = FileTarget(name=file, mode=0o400)
+        references.append(SecretReference(secret_id=secret.id, secret_name=secret.name, target=target))
+    return ClusterDestination(to=settings.format_location(cluster_id), secrets=tuple(references), image=settings.image)
+
+
+def read_kit_secrets(view: StoreView, names: Iterable[str]) -> KitSecrets:
+    values = {name: secret.spec.data for name in names if (secret := view.find_secret_by_name(name)) is not None}
+    return KitSecrets(master_key=read_secret_text(view, MASTER_KEY_SECRET), values=values)
+
+
+def read_secret_text(view: StoreView, name: str) -> str:
+    secret = view.find_secret_by_name(name)
+    return "" if secret is None else secret.spec.data.decode(errors="replace")

@@ -1,0 +1,13 @@
+"""Identifies the stored objects of cluster backups."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmbus.features.recovery.records import SECRET_PREFIX, is_recovery_secret_name
+from swarmbus.kit.model.objects_part import ObjectsPart, SystemSecretType
+
+PART: Final = ObjectsPart(
+    system_secrets=(SystemSecretType(matches_name=is_recovery_secret_name, purpose="opens the cluster's backups"),),
+    reserved_secret_prefixes={SECRET_PREFIX: "the cluster's backups"},
+)

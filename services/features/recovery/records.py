@@ -1,0 +1,159 @@
+"""Defines the stored objects of cluster backups: their settings, the leader's status, and the keys.
+
+Invariants:
+
+- A cluster writes only below ``DESTINATION/CLUSTER_ID``, and only in the mode ``ENABLED``.
+- No task mounts the master key. Tasks get the data key, from which the master key can't be computed.
+"""
+
+from __future__ import annotations
+
+import hmac
+from enum import StrEnum
+from typing import Final, TypeVar
+
+import msgspec
+
+from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.objects import Extension, Object, Resource, Secret, Service
+from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.value import Value
+
+RECOVERY_KIND: Final = "swarmbus-recovery"
+"""The kind of the settings and the status. Viewers don't see their payloads."""
+RECOVERY_KIND_SPEC: Final = ExtensionSpec(
+    annotations=Annotations(name=RECOVERY_KIND), description="cluster backups; see `swarmctl backup status`"
+)
+SETTINGS_NAME: Final = "recovery:settings"
+STATUS_NAME: Final = "recovery:status"
+SECRET_PREFIX: Final = "swarmbus-recovery-"
+MASTER_KEY_SECRET: Final = f"{SECRET_PREFIX}master-key"
+"""The secret with the kit's key, with which the leader encrypts the cluster state."""
+DATA_KEY_SECRET: Final = f"{SECRET_PREFIX}data-key"
+"""The secret with the password of the restic repositories."""
+
+
+class Mode(StrEnum):
+    ENABLED = "enabled"
+    DISABLED = "disabled"
+    RECOVERING = "recovering"
+    REHEARSAL = "rehearsal"
+    RESTORED = "restored"
+    """Backups were enabled in the cluster whose file ``backup restore`` read. They stay off until a user enables them."""
+
+
+class Predecessor(Value, frozen=True, kw_only=True):
+    """A cluster from whose backups this one was recovered, directly or indirectly."""
+
+    cluster_id: str
+    until: float
+    """The Unix time up to which that cluster's data counts."""
+
+
+class Settings(Value, frozen=True, kw_only=True):
+    mode: Mode
+    to: str
+    """The destination as in the kit, without a cluster ID."""
+    cluster_id: str
+    key_id: str
+    """Identifies the master key. See ``derive_key_id``."""
+    secrets: dict[str, str] = {}
+    """The names of the secrets with the storage credentials, by variable."""
+    image: str = ""
+    """The runtime with restic."""
+    predecessors: tuple[Predecessor, ...] = ()
+    """Newest first."""
+    enabled_at: float = 0.0
+    """When backups to this destination last started."""
+    kit_digest: str = ""
+    """Identifies the destination and credentials in the user's kit. See ``derive_kit_digest``."""
+
+    def format_location(self, cluster_id: str = "") -> str:
+        """Return the destination of one cluster's repositories. The default is this cluster."""
+        return f"{self.to.rstrip('/')}/{cluster_id or self.cluster_id}"
+
+
+class UploadStatus(Value, frozen=True, kw_only=True):
+    as_of: float = 0.0
+    """The time of the content of the last upload, or 0 before the first. It counts as current unless it is failing."""
+    digest: str = ""
+    """Identifies that content, so that a new leader doesn't upload it again."""
+    error: str = ""
+    """The reason that the last attempt failed. Empty if it succeeded."""
+    failing_since: float = 0.0
+    is_unreachable: bool = False
+    """Whether the error is about the destination as a whole: its address or its credentials."""
+
+
+class Status(Value, frozen=True, kw_only=True):
+    """What the leader has uploaded. Only the leader writes it."""
+
+    location: str = ""
+    """The ``Settings.format_location`` that this describes. The status of another location doesn't count."""
+    state: UploadStatus = UploadStatus()
+    images: UploadStatus = UploadStatus()
+    missing_images: tuple[str, ...] = ()
+    """The needed images that no image store has."""
+    catalog_checked_at: float = 0.0
+    recovered_by: str = ""
+    """The ID of another cluster that was recovered from this one's backups."""
+
+
+_RecordT = TypeVar("_RecordT", Settings, Status)
+_NAMES: Final = {Settings: SETTINGS_NAME, Status: STATUS_NAME}
+
+
+def encode_record(record: Settings | Status) -> ResourceSpec:
+    annotations = Annotations(name=_NAMES[type(record)])
+    return ResourceSpec(annotations=annotations, kind=RECOVERY_KIND, payload=msgspec.json.encode(record))
+
+
+def decode_record(obj: Object | None, kind: type[_RecordT]) -> _RecordT | None:
+    """Return the record that an object stores, or None if it is another object or can't be decoded."""
+    if not isinstance(obj, Resource) or (obj.spec.kind, obj.name) != (RECOVERY_KIND, _NAMES[kind]):
+        return None
+    try:
+        return msgspec.json.decode(obj.spec.payload, type=kind)
+    except msgspec.DecodeError:
+        return None
+
+
+def format_credential_secret_name(variable: str) -> str:
+    """Return the name of the secret in which a recovery stores one of the kit's credentials."""
+    return f"{SECRET_PREFIX}env-{variable.lower()}"
+
+
+def is_recovery_secret_name(name: str) -> bool:
+    return name.lower().startswith(SECRET_PREFIX)
+
+
+def is_recovery_object(obj: Object) -> bool:
+    """Return whether each cluster creates an object for its own backups, so that a recovery must not restore it."""
+    match obj:
+        case Secret():
+            return is_recovery_secret_name(obj.name)
+        case Resource():
+            return obj.spec.kind == RECOVERY_KIND
+        case Extension():
+            return obj.name == RECOVERY_KIND
+        case Service():
+            return any(each.secret_name == DATA_KEY_SECRET for each in obj.spec.task.container.secrets)
+        case _:
+            return False
+
+
+def derive_data_key(master_key: str) -> str:
+    return _derive(master_key, b"swarmbus recovery data key")
+
+
+def derive_key_id(master_key: str) -> str:
+    return _derive(master_key, b"swarmbus recovery key ID")[:16]
+
+
+def derive_kit_digest(master_key: str, to: str, credentials: dict[str, str]) -> str:
+    """Return a digest that changes with a kit's content. Without the key, it doesn't help to guess the credentials."""
+    return _derive(master_key, msgspec.json.encode(("swarmbus recovery kit", to, sorted(credentials.items()))))[:16]
+
+
+def _derive(master_key: str, purpose: bytes) -> str:
+    return hmac.new(master_key.encode(), purpose, "sha256").hexdigest()

@@ -1,0 +1,1 @@
+"""The workflows that enable cluster backups and recover a cluster."""

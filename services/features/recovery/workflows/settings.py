@@ -1,0 +1,137 @@
+"""Reads and writes the settings and the secrets of cluster backups. Only admins can, and every function is idempotent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from swarmbus.client.client import call_method
+from swarmbus.features.recovery.core.settings import build_destination
+from swarmbus.features.recovery.kit_file import Kit
+from swarmbus.features.recovery.messages import READ_KIT_SECRETS, KitSecrets, KitSecretsRequest
+from swarmbus.features.recovery.records import (
+    DATA_KEY_SECRET,
+    MASTER_KEY_SECRET,
+    RECOVERY_KIND_SPEC,
+    SETTINGS_NAME,
+    Mode,
+    Predecessor,
+    Settings,
+    decode_record,
+    derive_data_key,
+    encode_record,
+    format_credential_secret_name,
+)
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.operations.context import Context, fetch_cluster_time
+
+
+async def fetch_settings(context: Context) -> Settings | None:
+    try:
+        return decode_record(await context.client.resources.get(SETTINGS_NAME), Settings)
+    except NotFound:
+        return None
+
+
+async def write_settings(context: Context, settings: Settings) -> None:
+    client, spec = context.client, encode_record(settings)
+    with suppress(AlreadyExists):
+        await client.extensions.create(RECOVERY_KIND_SPEC)
+    try:
+        await client.resources.create(spec)
+    except AlreadyExists:
+        await client.resources.update(SETTINGS_NAME, lambda _: spec)
+
+
+async def fetch_master_key(context: Context) -> str:
+    """Return the cluster's master key, or an empty string if it has none."""
+    return (await _fetch_secrets(context, ())).master_key
+
+
+async def fetch_credentials(context: Context, secrets: Mapping[str, str]) -> dict[str, str]:
+    """Return the credentials for a kit, given the names of their secrets by variable. Raises InvalidArgument."""
+    values, credentials = (await _fetch_secrets(context, secrets.values())).values, {}
+    for variable, name in secrets.items():
+        hint = f"`swarmctl secret create {name} FILE`"
+        if name not in values:
+            raise InvalidArgument.at("--backup-secret", "refers to a secret that does not exist", name, hint)
+        if name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET}:
+            raise InvalidArgument.at("--backup-secret", "must not refer to a key of the backups", name)
+        with suppress(UnicodeDecodeError):
+            credentials[variable] = values[name].decode()
+        if not credentials.get(variable):
+            hint = "the kit needs the value, so store it as text in a secret without a driver or a template"
+            raise InvalidArgument.at("--backup-secret", "refers to a secret that a kit cannot contain", name, hint)
+    return credentials
+
+
+async def store_keys(context: Context, master_key: str) -> None:
+    await store_secrets(context, {MASTER_KEY_SECRET: master_key, DATA_KEY_SECRET: derive_data_key(master_key)})
+
+
+async def store_secrets(context: Context, values: Mapping[str, str]) -> None:
+    """Create the secrets with these names, or rotate those that have another value."""
+    stored = (await _fetch_secrets(context, values)).values
+    for name, value in values.items():
+        if name not in stored:
+            await context.client.secrets.create(SecretSpec(annotations=Annotations(name=name), data=value.encode()))
+        elif stored[name] != value.encode():
+            await context.client.secrets.rotate(name, value.encode())
+
+
+async def store_kit_secrets(context: Context, kit: Kit) -> Settings:
+    """Store a kit's keys and credentials for a recovery, in place of those of an earlier attempt.
+
+    Return the settings, for the caller to complete with the image and to write. Raises FailedPrecondition if the cluster
+    has backups of its own with another key.
+    """
+    known = await fetch_settings(context)
+    if known is not None and known.mode is not Mode.RECOVERING and known.key_id != kit.key_id:
+        raise FailedPrecondition("this cluster has backups with another kit: recover onto a new cluster")
+    names = {variable: format_credential_secret_name(variable) for variable in kit.credentials}
+    await store_keys(context, kit.master_key)
+    await store_secrets(context, {names[variable]: value for variable, value in kit.credentials.items()})
+    cluster_id = (await context.client.clusters.get()).id
+    return Settings(
+        mode=Mode.RECOVERING, to=kit.to, cluster_id=cluster_id, key_id=kit.key_id, secrets=names, kit_digest=kit.digest
+    )
+
+
+async def get_destination(context: Context, settings: Settings, cluster_id: str = "") -> ClusterDestination:
+    """Return the destination of a cluster, by default this one. Raises FailedPrecondition if a secret is missing."""
+    current = {each.name.lower(): each for each in await context.client.secrets.list() if each.superseded_by is None}
+    return build_destination(settings, lambda name: current.get(name.lower()), cluster_id)
+
+
+async def activate(
+    context: Context,
+    predecessors: Sequence[Predecessor],
+    *,
+    is_rehearsal: bool,
+    secrets: Mapping[str, str] | None = None,
+) -> None:
+    """Finish a recovery: continue the backups with the same kit, or record that the cluster is a rehearsal.
+
+    ``secrets`` names restored secrets by variable. Each one that has the working value is used from now on, so that
+    rotating it has the same effect as in the lost cluster.
+    """
+    settings = await fetch_settings(context)
+    if settings is None:
+        raise FailedPrecondition("the settings of the recovery were removed: run `swarmctl backup recover` again")
+    restored, names = secrets or {}, dict(settings.secrets)
+    values = (await _fetch_secrets(context, (*names.values(), *restored.values()))).values
+    for variable, name in restored.items():
+        if variable in names and name in values and values[name] == values.get(names[variable]):
+            names[variable] = name
+    mode, now = Mode.REHEARSAL if is_rehearsal else Mode.ENABLED, await fetch_cluster_time(context)
+    await write_settings(
+        context, replace(settings, mode=mode, secrets=names, predecessors=tuple(predecessors), enabled_at=now)
+    )
+
+
+async def _fetch_secrets(context: Context, names: Iterable[str]) -> KitSecrets:
+    return await call_method(context.client, READ_KIT_SECRETS, KitSecretsRequest(names=tuple(names)))
