@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, get_acme_hosts_by_secret, is_tls
 from swarmbus.kit.model.objects import CertificateOrder, Secret
+from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.model.security.certificates import (
     CERTIFICATE_ERRORS,
     ORDERED_FROM,
@@ -53,6 +54,8 @@ def plan_orders(view: StoreView, now: float) -> CertificateOrderPlan:
     """Plan the certificate orders. The plan is empty if the cluster has no ACME server configured."""
     cluster = view.cluster
     if cluster is None or not (cluster.spec.acme.directory and cluster.spec.acme.contact):
+        return CertificateOrderPlan()
+    if is_paused(cluster, Activity.CERTIFICATES):
         return CertificateOrderPlan()
     secrets = {each.spec.annotations.name.lower(): each for each in view.secrets.values() if not each.superseded_by}
     known = {order.secret: order for order in cluster.certificate_orders}

@@ -30,6 +30,7 @@ from swarmbus.client.external_ca import FORM, read_external_ca
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.cluster_specs import ClusterSpec
+from swarmbus.kit.model.paused_activities import Activity, with_resumed
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.validation.validate import validate_cluster_spec
 from swarmbus.kit.runtime.text_files import convert_to_utf8, read_file
@@ -109,6 +110,13 @@ def _add_update_arguments(parser: CommandParser) -> None:
         help="prefix length of subnets from the default address pool (default 24)",
     )
     add_setting_flags(parser)
+    parser.add_argument(
+        "--resume",
+        action="append",
+        metavar="ACTIVITY",
+        choices=[each.value for each in Activity],
+        help=f"resume an activity that a recovery rehearsal paused: {', '.join(Activity)} (repeatable)",
+    )
     parser.add_argument(
         "--log-driver",
         metavar="DRIVER",
@@ -239,6 +247,7 @@ async def _update_cluster(context: Context, flags: argparse.Namespace) -> None:
         flags.default_addr_pool_mask_length,
         *get_setting_flag_values(flags),
         flags.external_ca,
+        flags.resume,
     )
     rotated = flags.rotate_join_token or flags.rotate_unlock_key
     if not any(value is not None for value in settings) and not rotated:
@@ -281,7 +290,7 @@ def _parse_join_token_limits(reading: ErrorCollector, flags: argparse.Namespace)
 
 
 def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argparse.Namespace) -> ClusterSpec:
-    spec = apply_setting_flags(reading, spec, flags)
+    spec = with_resumed(apply_setting_flags(reading, spec, flags), flags.resume or ())
     history = reading.parse_or_default(
         parsing.parse_signed_int,
         flags.task_history_limit,

@@ -12,9 +12,10 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_no_trunc_flag
-from swarmbus.kit.errors import NotFound, Unimplemented
+from swarmbus.kit.errors import NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.paused_activities import describe_pauses
 from swarmbus.kit.model.status.issues import order_by_cause
 from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.syntax.time_format import format_age
@@ -41,6 +42,9 @@ async def _explain_object_or_list_issues(context: Context, flags: argparse.Names
             lines += (
                 each.describe_progress() for each in operations if each.state.is_active and not each.is_abandoned(now)
             )
+        with suppress(SwarmError):  # The issues matter more than this note.
+            if not flags.json and (pauses := describe_pauses(await client.clusters.get(stale=True))):
+                lines.append(pauses)
     else:
         reply = await _fetch_diagnosis(context, flags.ref)
         reply = replace(reply, issues=await client.issues.add_logs(reply.issues))

@@ -514,7 +514,11 @@ class ControlApi:
         def rule() -> tuple[RequestResult, int]:
             now = self._requests.now()
             planned = backups.plan_backup_restore(
-                self._state, request.objects, at=request.at or now, has_local_volumes=request.has_local_volumes
+                self._state,
+                request.objects,
+                at=request.at or now,
+                has_local_volumes=request.has_local_volumes,
+                is_recovery=request.is_recovery,
             )
             if (copies := self._requests.leader.get_image_copies()) is not None:
                 copies.record_rewind(now)

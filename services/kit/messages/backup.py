@@ -56,7 +56,7 @@ class RestoreRequest(Value, frozen=True, kw_only=True):
     is_recovery: bool = False
     """Whether the backup's hosts are lost, and the caller has adapted the objects to this cluster.
 
-    Users and the ACME account are then restored too, and a service waits only for the volumes that have a pin.
+    Users are then restored too, and a service waits only for the volumes that have a pin.
     """
 
 

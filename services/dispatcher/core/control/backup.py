@@ -1,8 +1,8 @@
 """Selects the objects for a cluster backup, and restores them into another cluster.
 
 A backup includes objects that users created (services, all versions of secrets and configs, networks, settings, and
-node labels), and the records of local volumes with their pins. It also includes the finished tasks of jobs, so that a
-restore doesn't run a job again.
+node labels), and the records of local volumes with their pins. It also includes the finished tasks of jobs and
+one-shot services, so that a restore doesn't run them again.
 
 Invariants:
 
@@ -14,7 +14,8 @@ A backup excludes:
 
 - Other tasks, which are recreated on nodes that have capacity.
 - The cluster's identity, because the new cluster has its own.
-- Remote API users and their sessions, because a restore would reinstate revoked access.
+- Remote API users and their sessions, because a restore would reinstate revoked access. A recovery supplies the
+  users from its newest copy of the state.
 - The leases and records of services. An outdated record could make a database promote a replica that lacks data.
 - Standalone containers, which their engine manages.
 - The services of commands that are running, such as a volume move.
@@ -42,6 +43,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     get_volume_pin_setting,
     is_volume_unpinned,
 )
+from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     get_job_iteration,
@@ -79,8 +81,14 @@ from swarmbus.kit.model.specs import NodeSpec, Replicated, ReplicatedJob
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_migration
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_work, with_secret_versions_of
+from swarmbus.kit.model.workloads.spec_equivalence import (
+    is_same_code,
+    is_same_work,
+    is_task_up_to_date,
+    with_secret_versions_of,
+)
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
@@ -103,7 +111,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
     first = [
         obj for table in tables if table not in _WITH_SERVICE | _RESTORED_LAST for obj in _sort_by_id(tables[table])
     ]
-    old: dict[str, Object] = {
+    old: dict[str, Secret | Config] = {
         obj.id: obj for obj in first if isinstance(obj, Secret | Config) and obj.superseded_by is not None
     }
     groups: list[tuple[Object, ...]] = [
@@ -118,6 +126,8 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
         references = (object_id for spec in specs for object_id in iter_secret_and_config_ids(spec.task.container))
         used = [old.pop(object_id) for object_id in references if object_id in old]
         groups.append((*used, *_finished_job_tasks(state, service), service))
+    parts = load_parts(RulesPart)
+    groups += [(obj,) for obj in old.values() if any(part.is_version_retained(state, obj) for part in parts)]
     groups += [(obj,) for obj in _sort_by_id(tables[Table.NODE])]
     return groups + [(_strip_cluster_credentials(obj),) for obj in tables[Table.CLUSTER] if isinstance(obj, Cluster)]
 
@@ -187,13 +197,18 @@ def _may_have_converted_data(state: StoreState, service: Service, task: Task) ->
 
 
 def plan_backup_restore(
-    state: StoreState, stored: Sequence[StoredObject], *, at: float = 0.0, has_local_volumes: bool = False
+    state: StoreState,
+    stored: Sequence[StoredObject],
+    *,
+    at: float = 0.0,
+    has_local_volumes: bool = False,
+    is_recovery: bool = False,
 ) -> tuple[RequestResult, int]:
     """Return the writes that add the objects to this cluster, and the number of objects that those writes change.
 
-    ``at`` and ``has_local_volumes`` describe the backup. Raises InvalidArgument if an item is not a valid store object.
+    ``RestoreRequest`` describes the options. Raises InvalidArgument if an item is not a valid store object.
     """
-    restore = _PartRestore(state, at, has_local_volumes=has_local_volumes)
+    restore = _PartRestore(state, at, has_local_volumes=has_local_volumes, is_recovery=is_recovery)
     written = sum(restore.add(_decode_stored_object(each)) for each in stored)
     ops = (
         create(obj) if (old := state.get(*key)) is None else build_update_op(obj, base=old.meta.version)
@@ -205,12 +220,13 @@ def plan_backup_restore(
 class _PartRestore:
     """Collects the objects to write for one part of a backup."""
 
-    def __init__(self, state: StoreState, at: float, *, has_local_volumes: bool) -> None:
+    def __init__(self, state: StoreState, at: float, *, has_local_volumes: bool, is_recovery: bool) -> None:
         self.cluster = find_cluster(state, "")
         self.objects: dict[tuple[Table, str], Object] = {}
         self._state = state
         self._at = at
         self._has_local_volumes = has_local_volumes
+        self._is_recovery = is_recovery
         self._pinned = {get_volume_key(each.held) for each in state.local_volumes.values() if each.kept}
         self._removed_nodes = {each.node_id for each in self.cluster.revoked}
 
@@ -240,7 +256,7 @@ class _PartRestore:
                 yield from self._finish_restore(obj)
             case Node():
                 yield from self._restore_node(obj)
-            case _ if _is_never_restored(obj):
+            case _ if _is_never_restored(obj) and not (self._is_recovery and is_user_resource(obj)):
                 return
             case _ if _is_ingress_network(obj) and any(map(_is_ingress_network, self._state.networks.values())):
                 return
@@ -249,14 +265,17 @@ class _PartRestore:
             case Service():
                 service = self._apply_feature_rules(_recreate_service(obj, is_exact=self._has_local_volumes))
                 assert isinstance(service, Service), "a feature doesn't change an object's type"
-                yield from (*self._pin_unlocated_volumes(service), build_spec_version(service), service)
+                pins = () if self._is_recovery else self._pin_unlocated_volumes(service)
+                yield from (*pins, build_spec_version(service), service)
             case LocalVolume():
                 yield from self._restore_local_volume(obj)
             case Volume():
                 # Drop the volume's publications, because they refer to the nodes of the original cluster.
                 yield replace(with_meta(obj, Meta()), publications=(), message="")
             case Task():
-                yield replace(with_meta(obj, Meta()), node_id=None, networks=())
+                # A global job's task counts only for its node, so a recovery supplies one for each new node.
+                if obj.slot or self._is_recovery:
+                    yield replace(with_meta(obj, Meta()), node_id=None if obj.slot else obj.node_id, networks=())
             case Resource():
                 yield with_meta(self._apply_feature_rules(stop_restored_operation(obj, self._at)), Meta())
             case _:
@@ -316,7 +335,10 @@ class _PartRestore:
             spec = NodeSpec(annotations=annotations, availability=backed_up.spec.availability)
             yield replace(former, spec=spec, description=NodeDescription(hostname=hostname))
         joined = (node for node in self._state.nodes.values() if node.backed_up_at is None)
-        same = [node for node in joined if node.description.hostname == hostname]
+        if self._is_recovery:
+            same = [node for node in joined if node.id == backed_up.id]
+        else:
+            same = [node for node in joined if node.description.hostname == hostname]
         if (
             len(same) == 1
             and (labels := {**annotations.labels, **same[0].spec.annotations.labels}) != same[0].spec.annotations.labels
@@ -353,18 +375,36 @@ def _is_ingress_network(obj: Object) -> bool:
     return isinstance(obj, Network) and obj.spec.ingress
 
 
-def _finished_job_tasks(state: StoreState, service: Service) -> Iterator[Object]:
-    """Yield the completed and failed tasks of a job's current run, preceded by the templates that they refer to."""
-    if not isinstance(service.spec.mode, ReplicatedJob):
-        return
-    iteration = get_job_iteration(service)
+def _list_finished_tasks(state: StoreState, service: Service) -> list[Task]:
+    """Return the finished tasks of a job's current run, or those that did the work of a one-shot service."""
+    is_replicated_job = isinstance(service.spec.mode, ReplicatedJob)
+    if not is_replicated_job and get_permitted_completion(service.spec) is not Completion.ONCE:
+        return []
+    tasks = sorted(state.tasks_of_service(service.id).values(), key=lambda task: task.id)
+    current = [task for task in tasks if task.job_iteration == get_job_iteration(service)]
+    if is_replicated_job:
+        return [
+            task
+            for task in current
+            if task.status.state is TaskState.COMPLETE
+            or ((exited_on_its_own(task) or was_stopped_by_node(task)) and not is_task_active(task))
+        ]
+    if not is_migration(service, tasks) or restores_previous_spec(service, is_exact=True):
+        return []
+    busy = {get_slot_key(task) for task in current if is_task_active(task) and not task.status.state.terminal}
     done = [
         task
-        for task in _sort_by_id(state.tasks_of_service(service.id).values())
-        if isinstance(task, Task) and task.job_iteration == iteration
-        if task.status.state is TaskState.COMPLETE
-        or ((exited_on_its_own(task) or was_stopped_by_node(task)) and not is_task_active(task))
+        for task in current
+        if task.status.state is TaskState.COMPLETE and task.desired_state < TaskState.REMOVE
+        if get_slot_key(task) not in busy
+        and is_task_up_to_date(task, service, state.spec(service.id, task.spec_version))
     ]
+    return done[:1] if is_global(service.spec) else done
+
+
+def _finished_job_tasks(state: StoreState, service: Service) -> Iterator[Object]:
+    """Yield the tasks that keep a service from running again, preceded by the templates that they refer to."""
+    done = _list_finished_tasks(state, service)
     for version in sorted({task.spec_version for task in done}):
         template = state.spec(service.id, version)
         assert template is not None, "a stored task has a stored template"
@@ -391,8 +431,9 @@ def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[
     spec = replace(backed_up.spec, ca=own.ca, auto_lock_managers=own.auto_lock_managers, raft=own.raft)
     by_stack = {each.stack: each for each in (*backed_up.quotas, *cluster.quotas)}
     quotas = tuple(by_stack[stack] for stack in sorted(by_stack))
-    if (spec, quotas) != (own, cluster.quotas):
-        yield replace(cluster, spec=spec, quotas=quotas)
+    restored = replace(cluster, spec=spec, quotas=quotas, acme_account=cluster.acme_account or backed_up.acme_account)
+    if restored != cluster:
+        yield restored
 
 
 def _recreate_service(backed_up: Service, *, is_exact: bool) -> Service:

@@ -23,6 +23,7 @@ from swarmbus.kit.model.networking.ingress import (
     get_certificate_hostnames,
 )
 from swarmbus.kit.model.objects import Secret, Service, get_stack_name
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.security.certificates import parse_validity_period
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
@@ -57,7 +58,10 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
         subject = f"the certificate for {', '.join(sorted(hosts))}"
         if order is None and secret in secrets:
             continue
-        if not has_acme_server(view):
+        if is_paused(view.cluster, Activity.CERTIFICATES):
+            why = ": certificate orders are paused in this rehearsal"
+            remedy = suggest("run ", format_resume_command(Activity.CERTIFICATES))
+        elif not has_acme_server(view):
             why, remedy = ": no ACME server is configured", suggest("configure one: ", SET_ACME_SERVER_COMMAND)
         elif not has_acme_challenge_for_hosts(view, hosts):
             why, remedy = ": no DNS driver is configured", suggest("configure one: ", SET_DNS_DRIVER_COMMAND)
@@ -100,6 +104,10 @@ def find_certificate_issues(context: IssueContext, service: Service) -> Iterator
             remedy = suggest(
                 "run ", swarmctl("secret rotate", existing.name, Placeholder("FILE")), " with a new certificate"
             )
+            if is_paused(context.view.cluster, Activity.CERTIFICATES) and secret in get_acme_hosts_by_secret(
+                service.spec
+            ):
+                remedy = suggest("to renew it in this rehearsal, run ", format_resume_command(Activity.CERTIFICATES))
             why = "" if finding is None else f", and waits for {finding.waits_for}"
             text = f"{subject} {describe_expiry(expires_at, context.now)}{why}"
             severity = WARN if expires_at > context.now else BAD

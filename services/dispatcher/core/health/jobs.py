@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_task_running,
 )
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.paused_activities import format_resume_command, get_schedule_activity, is_paused
 from swarmbus.kit.model.states import Overlap
 from swarmbus.kit.model.status.issues import Issue, as_final
 from swarmbus.kit.model.status.remedy import suggest
@@ -37,6 +38,10 @@ def diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now: 
         return
     if schedule.suspended:
         yield Issue(about=name, state="suspended", waits_for="user action", remedy="resume the schedule")
+        return
+    if is_paused(view.cluster, activity := get_schedule_activity(service.spec)):
+        remedy = suggest("run ", format_resume_command(activity))
+        yield Issue(about=name, state="paused in this rehearsal", waits_for="user action", **remedy.fields)
         return
     zone = parse_zone(schedule.time_zone)
     due = parse_cron(schedule.cron).next_due_time(now, zone)

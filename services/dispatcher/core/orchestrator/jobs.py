@@ -35,6 +35,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import JobStatus, Service, Task
+from swarmbus.kit.model.paused_activities import get_schedule_activity, is_paused
 from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Overlap, TaskState
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
@@ -195,7 +196,7 @@ class CronScheduleLoop(FilteredServiceLoop):
     """
 
     name = "cron"
-    tables = frozenset({Table.SERVICE, Table.TASK})
+    tables = frozenset({Table.SERVICE, Table.TASK, Table.CLUSTER})
 
     def __init__(self) -> None:
         super().__init__(lambda service: get_cron_schedule(service) is not None)
@@ -208,6 +209,8 @@ class CronScheduleLoop(FilteredServiceLoop):
             service = view.services.get(ServiceId(str(key)))
             schedule = None if service is None else get_cron_schedule(service)
             if service is None or schedule is None or schedule.suspended:
+                continue
+            if is_paused(view.cluster, get_schedule_activity(service.spec)):
                 continue
             cron, zone = parse_cron(schedule.cron), parse_zone(schedule.time_zone)
             last = 0.0 if service.job_status is None else service.job_status.last_execution

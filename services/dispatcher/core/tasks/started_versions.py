@@ -42,13 +42,13 @@ def has_version_run(view: StoreView, service: Service, version: int) -> bool:
     template = view.spec(service.id, version)
     if template is None or template.task.copies is not None:
         return False  # The job that sends a volume needs its receiver in every attempt.
-    fingerprint = _compute_fingerprint(template.task)
+    fingerprint = compute_fingerprint(template.task)
     if _is_recorded(service) and fingerprint in (STARTED_VERSIONS.read(view, service.id) or ()):
         return True
     return fingerprint in _list_fingerprints_of_tasks(view, service)
 
 
-def _compute_fingerprint(task: TaskSpec) -> str:
+def compute_fingerprint(task: TaskSpec) -> str:
     """Return a digest that a forced restart, a secret's rotation, and a change of placement don't affect."""
     task = normalize_task_spec(task)
     secrets = tuple(replace(each, secret_id=SecretId("")) for each in task.container.secrets)
@@ -60,7 +60,7 @@ def _list_fingerprints_of_tasks(view: StoreView, service: Service) -> list[str]:
     tasks, iteration = view.tasks_of_service(service.id).values(), get_job_iteration(service)
     versions = {task.spec_version for task in tasks if has_run(task) and task.job_iteration == iteration}
     templates = (view.spec(service.id, version) for version in sorted(versions))
-    return [_compute_fingerprint(each.task) for each in templates if each is not None]
+    return [compute_fingerprint(each.task) for each in templates if each is not None]
 
 
 def _is_recorded(service: Service) -> bool:

@@ -33,6 +33,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.extensions import ResourceSpec
+from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -77,6 +78,8 @@ class AlertSender:
         for alert in [alert for name, alert in self._unsaved.items() if name not in busy]:
             await self._save_delivery_result(alert)
         alerts, issues = await self._client.alerts.list(), await self._client.issues.list()
+        if is_paused(await self._client.clusters.get(), Activity.ALERTS):
+            return
         notices = (await self._fetch_notices()).by_alert
         self._heartbeats_due = {name: at for name, at in self._heartbeats_due.items() if at > self._clock.monotonic()}
         now = self._clock.wall()

@@ -115,6 +115,8 @@ def _satisfies_ip_constraint(addr: str, constraint: Constraint) -> bool:
     return inside is (constraint.operator is Operator.EQUAL)
 
 
+HELD = "node.id==held-by-recovery"
+"""The constraint of a service that a recovery doesn't start, and that can't be scaled to zero."""
 STANDBY = "node.id==standby-for-migration"
 RETURNED_LABEL = "swarmbus.returned"
 """Marks a service on standby whose tasks have started in Docker Swarm again."""

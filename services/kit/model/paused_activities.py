@@ -1,0 +1,64 @@
+"""Defines the automatic activities that a cluster can pause, because they have effects outside the cluster.
+
+A recovery rehearsal pauses all of them, and ``swarmctl cluster update --resume`` resumes one. Each pause is a label of
+the cluster, so that no deployment or rollback ends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.cluster_specs import ClusterSpec
+from swarmbus.kit.model.objects import Cluster
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import Remedy, swarmctl
+
+_LABEL_PREFIX: Final = "paused-for-rehearsal."
+
+
+class Activity(StrEnum):
+    ALERTS = "alerts"
+    """Notifications and heartbeat requests."""
+    BACKUPS = "backups"
+    """Creating backup jobs that have a remote destination, and the scheduled runs of all backup jobs."""
+    CERTIFICATES = "certificates"
+    """ACME orders and renewals."""
+    SCHEDULES = "schedules"
+    """The scheduled runs of jobs other than backups."""
+
+
+def is_paused(cluster: Cluster | None, activity: Activity) -> bool:
+    return cluster is not None and _LABEL_PREFIX + activity in cluster.spec.annotations.labels
+
+
+def get_schedule_activity(job: ServiceSpec) -> Activity:
+    return Activity.SCHEDULES if job.task.copies is None else Activity.BACKUPS
+
+
+def with_all_paused(spec: ClusterSpec) -> ClusterSpec:
+    labels = {**spec.annotations.labels, **{_LABEL_PREFIX + each: "true" for each in Activity}}
+    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+
+
+def with_resumed(spec: ClusterSpec, activities: Iterable[str]) -> ClusterSpec:
+    resumed = {_LABEL_PREFIX + each for each in activities}
+    labels = {name: value for name, value in spec.annotations.labels.items() if name not in resumed}
+    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+
+
+def format_resume_command(activity: Activity) -> Remedy:
+    return swarmctl("cluster update --resume", activity)
+
+
+def describe_pauses(cluster: Cluster) -> str:
+    """Return a line that lists the paused activities, or an empty string if there are none."""
+    if not (paused := [each for each in Activity if is_paused(cluster, each)]):
+        return ""
+    return (
+        f"this cluster is a rehearsal, in which {', '.join(paused)} are paused: "
+        f"to resume {paused[-1]}, for example, run {format_resume_command(paused[-1])}"
+    )
