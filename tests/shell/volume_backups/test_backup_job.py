@@ -191,7 +191,7 @@ def test_locked_restic_repository_causes_warning_instead_of_corruption_error(job
             assert job.reported_ids() == job.counted_ids() == [first.id, second.id]
             assert job.run_restic("dump", "latest", "/data/table") == "rows"
             with pytest.raises(FailedPrecondition, match="another restic process"):
-                restic.verify_all_backup_data(job.repository())
+                job.repository().verify_all_data(time.time())
         finally:
             process.kill()
     third = job.save("--keep-last=2")
@@ -215,7 +215,7 @@ def test_corrupt_repository_fails_every_backup_until_full_check_passes(
     pack.chmod(0o600)
     pack.write_bytes(intact[:1000] + bytes(100) + intact[1100:])
     with pytest.raises(DataLoss, match="the backup repository is damaged"):
-        restic.verify_all_backup_data(job.repository("n3"))
+        job.repository("n3").verify_all_data(time.time())
     with pytest.raises(DataLoss, match="the backup repository is damaged"):
         job.save("--keep-last=1")
     assert "the backup repository is damaged" in job.message()
@@ -235,7 +235,7 @@ def test_corrupt_repository_fails_every_backup_until_full_check_passes(
 def test_failed_weekly_repository_check_is_repeated_on_next_backup(job: Job) -> None:
     (job.volume / "table").write_bytes(os.urandom(50_000))
     job.save()
-    restic.verify_all_backup_data(job.repository())
+    job.repository().verify_all_data(time.time())
     pack = max((job.stored / "data").glob("*/*"), key=lambda path: path.stat().st_size)
     pack.write_bytes(pack.read_bytes() + b"extra")  # every check notices a wrong size
     for _ in range(2):

@@ -81,6 +81,14 @@ async def _print_snapshots(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_line(msgspec.json.encode(repository.list_complete_snapshots()).decode())
 
 
+async def _print_listing(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for this subcommand
+
+    with TemporaryDirectory() as cache:
+        repository = restic.ResticRepository(flags.volume, flags.where, flags.port, {**os.environ, CACHE: cache})
+        context.output.print_line(msgspec.json.encode(repository.read_listing()).decode())
+
+
 async def _probe_destination(_: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for this subcommand
 
@@ -132,6 +140,7 @@ COMMANDS = tuple(
         ("save", "back up a volume", _add_save_arguments, _save_volume_backup),
         ("fill", "fill a volume from its backup", _add_restore_arguments, _restore_volume_from_backup),
         ("list-snapshots", "print a repository's backups as JSON", _add_repository_arguments, _print_snapshots),
+        ("inspect-repository", "print backups or the failure to list them", _add_repository_arguments, _print_listing),
         ("probe", "verify that a destination accepts backups", _add_repository_arguments, _probe_destination),
         ("read-file", "print a file of a snapshot", _add_read_file_arguments, _print_snapshot_file),
         ("store", "store other nodes' backups", _add_backup_store_arguments, _serve_backup_store),

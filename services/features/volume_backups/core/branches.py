@@ -32,6 +32,8 @@ _LATE_BRANCH: Final = "f" * TOKEN_LENGTH
 """The branch of the snapshots without a lineage that were stored after ``FIRST_BRANCH`` was continued."""
 _TAG_PREFIX: Final = "swarmbus-lineage-"
 _BOOKMARKS_MAX: Final = 8
+_NO_TOKEN: Final = "e" * TOKEN_LENGTH
+_RESTORED_FROM: Final = {False: "restored-from-user", True: "restored-from-cluster"}
 Token = Annotated[str, Meta(pattern=r"\A[0-9a-f]{12}\Z")]
 
 
@@ -239,6 +241,19 @@ def bookmark_restore(branches: Sequence[Branch], restored: Snapshot, destination
     branch = next(each for each in branches if any(x.lineage.token == token for x in each.snapshots))
     heads = tuple(each.head.lineage.token for each in branches if each.is_open)
     return replace(_build_bookmark(branch, restored, destination), supersedes=heads)
+
+
+def mark_restore(now: float, *, is_cluster: bool) -> Bookmark:
+    """Return a bookmark that reports a restore to the volume's other job. ``is_cluster`` describes the source."""
+    return Bookmark(destination=_RESTORED_FROM[is_cluster], token=_NO_TOKEN, branch=_NO_TOKEN, number=0, at=now)
+
+
+def is_restored_from_other_job(
+    snapshots: Sequence[Snapshot], bookmarks: Sequence[Bookmark], *, is_cluster: bool
+) -> bool:
+    """Return whether the user has chosen a backup of the volume's other job over all of these snapshots."""
+    times = (each.at for each in bookmarks if each.destination == _RESTORED_FROM[not is_cluster])
+    return max(times, default=0.0) > max((each.created_at for each in snapshots), default=inf)
 
 
 def _build_bookmark(branch: Branch, snapshot: Snapshot, destination: str) -> Bookmark:

@@ -6,10 +6,11 @@ attribute can't be set, a file in the node's cache takes its place. That file do
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -28,6 +29,14 @@ class BookmarkStore:
         self._directory = (directory.parent.with_name(directory.name) if is_clone else directory).resolve()
         identity = os.fsencode(f"{self._directory}:{self._directory.stat().st_ino}")
         self._fallback = cache / f"{hashlib.sha256(identity).hexdigest()[:32]}.bookmarks"
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Keep the volume's other job from changing the bookmarks between a read and a write."""
+        # Don't lock the volume's directory, because an application may lock that too.
+        with self._fallback.with_name("bookmarks.lock").open("a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
 
     def read(self) -> tuple[Bookmark, ...]:
         """Return the bookmarks, or none if they are missing or invalid. A task that mounts the volume can write them."""

@@ -21,17 +21,20 @@ Invariants:
 - A snapshot with the files of a running database succeeds with a warning, unless the job's hook has just written a
   consistent copy of that database (``database_files.py``).
 - A repository is never created at a destination where one existed before.
+- With ``RECOVERY_KEY``, listing, verifying, and restoring write nothing to the destination, and ignore its locks.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import os
 import re
 import secrets
 import shlex
 import socket
 import subprocess
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -50,16 +53,25 @@ from swarmbus.features.volume_backups.core.branches import (
     Snapshot,
     find_tag_value,
     group_branches,
+    is_restored_from_other_job,
     list_open_branches,
     plan_backup,
 )
+from swarmbus.features.volume_backups.core.listings import Listing
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.programs.bookmarks import BookmarkStore
+from swarmbus.features.volume_backups.programs.change_detection import (
+    UploadRecord,
+    fingerprint_tree,
+    read_upload_record,
+    settle_timestamps,
+    write_upload_record,
+)
 from swarmbus.features.volume_backups.programs.database_files import describe_databases, find_databases
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess, parse_json_line
 from swarmbus.features.volume_backups.programs.restic_rest_server import USERNAME
 from swarmbus.features.volume_backups.programs.unreadable_files import list_unreadable_files
-from swarmbus.features.volume_backups.programs.upload_plans import plan_upload
+from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.features.volume_backups.spec.destinations import (
     BUCKET_HINT,
@@ -110,6 +122,12 @@ _REQUEST_TAG: Final = "swarmbus-kept-"
 """Tag prefix of a snapshot. The value of ``KEEP_CURRENT`` follows, so that the request applies only once."""
 _INCOMPLETE_CODE: Final = 3
 _LIST: Final = ("snapshots", "--json", "-q")
+_READ_COMMANDS: Final = frozenset({"cat", "dump", "find", "list", "ls", "restore", "snapshots", "stats"})
+_CLUSTER_MAINTENANCE_SIZE: Final = "128M"
+"""The most data that a cluster job checks or repacks in one run, because its next upload waits for that."""
+_CLUSTER_PRUNE_INTERVAL: Final = 240
+"""A cluster job prunes after this many uploads. Each adds an index file, which a recovery has to download."""
+_CLUSTER_EXPIRED_MIN: Final = 10
 _READ_ALL: Final = "--read-data"
 _SKIPPED_SNAPSHOT: Final = re.compile(r"could not load snapshot|Ignoring ")
 
@@ -141,30 +159,43 @@ class ResticRepository:
     """The backups of one volume."""
 
     def __init__(
-        self, name: str, where: str, port: int | None, environment: Mapping[str, str], stall_s: float = STALL_S
+        self,
+        name: str,
+        where: str,
+        port: int | None,
+        environment: Mapping[str, str],
+        stall_s: float = STALL_S,
+        *,
+        hides_name: bool = True,
     ) -> None:
         """``where`` is the backup destination as the user wrote it.
 
         If the destination is a directory on a node, ``port`` is the local port that routes to that node's backup
-        server.
+        server. With ``RECOVERY_KEY``, the directory's name is derived from that key, unless ``hides_name`` is false.
         """
-        self.name = name
+        self.name = self._directory_name = name
+        self._secrets = Path(environment.get("SWARMBUS_SECRETS_DIR", "/nonexistent"))
+        self.is_cluster = (self._secrets / records.RECOVERY_KEY).exists()
+        """Whether the repository is at the cluster's destination."""
+        key_file = self._secrets / (records.RECOVERY_KEY if self.is_cluster else records.KEY)
+        if self.is_cluster and hides_name:
+            digest = hmac.digest(key_file.read_bytes().strip(), f"repository:{name}".encode(), "sha256")
+            self._directory_name = digest[:16].hex()
         self.own_tag = environment.get(records.RETENTION_TAG, "")
         self._extra_tags = environment.get(records.EXTRA_TAGS, "").split(",")
         self.series = find_tag_value(self._extra_tags, records.SERIES_TAG_PREFIX)
-        self.destination_id = hashlib.sha256(f"{where}/{name}".encode()).hexdigest()[:TOKEN_LENGTH]
+        self.destination_id = hashlib.sha256(f"{where}/{self._directory_name}".encode()).hexdigest()[:TOKEN_LENGTH]
         self.is_archive = records.IS_ARCHIVE in environment
         runtime = environment.get(f"SWARMBUS_RUNTIME_{records.RESTIC_RUNTIME.upper()}")
         self._restic = f"{runtime}/bin/restic" if runtime else "restic"
         self._where = where
-        self._secrets = Path(environment.get("SWARMBUS_SECRETS_DIR", "/nonexistent"))
         self._cache = Path(environment[volume_copies.CACHE])
         make_directory(self._cache)
         self._options: tuple[str, ...] = ()
         self._environment = {
             **environment,
             **{path.name: path.read_text().strip() for path in self._secrets.glob("*") if path.name.isupper()},
-            "RESTIC_PASSWORD_FILE": str(self._secrets / records.KEY),
+            "RESTIC_PASSWORD_FILE": str(key_file),
             "RESTIC_CACHE_DIR": str(self._cache),
             "RESTIC_PROGRESS_FPS": "1",
         }
@@ -173,7 +204,7 @@ class ResticRepository:
             self._environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{runtime}/bin"
             if not any(any(Path(each).glob("*")) for each in _CERTIFICATE_DIRECTORIES):
                 self._environment.setdefault("SSL_CERT_FILE", f"{runtime}/ssl/cacert.pem")
-        self._seen = self._cache / f"{name}.repository"
+        self._seen = self._cache / f"{self._directory_name}.repository"
         """A local file that stores the destination at which the repository was last opened, to detect a missing
         repository.
         """
@@ -183,19 +214,20 @@ class ResticRepository:
         self._is_bucket = False
         self._hint = ""
         self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
-        self._check_record = self._cache / f"{name}.check"
+        self._check_record = self._cache / f"{self._directory_name}.check"
+        self.upload_record = self._cache / f"{self.destination_id}.upload"
         self._marker_host = f"{name}:markers"
         self._stall_s = stall_s
 
     def _build_repository_url(self, destination: Destination, port: int | None) -> str:
         if isinstance(destination, NodeDestination):
             password = (self._secrets / records.BACKUP_SERVER_SECRET).read_text().strip()
-            return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self.name}/"
+            return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self._directory_name}/"
         if isinstance(destination, SftpDestination):
             self._options = ("-o", f"sftp.command={self._build_ssh_command(destination)}")
         else:
             destination = self._resolve_s3(destination)
-        return format_restic_repository(destination, self.name)
+        return format_restic_repository(destination, self._directory_name)
 
     def _resolve_s3(self, destination: S3Destination) -> S3Destination:
         """Decide whether ``s3://NAME/PATH`` names a host or a bucket. A host of that name takes precedence.
@@ -225,9 +257,31 @@ class ResticRepository:
         arguments += ["-o", f"StrictHostKeyChecking={known[1]}", "-o", "ServerAliveInterval=30"]
         arguments += ["-o", f"ConnectTimeout={round(STALL_S)}"]
         if (self._secrets / SSH_KEY).exists():
-            arguments += ["-i", str(self._secrets / SSH_KEY), "-o", "IdentitiesOnly=yes"]
+            arguments += ["-i", self._prepare_ssh_key(), "-o", "IdentitiesOnly=yes"]
         login = f"{destination.user}@{destination.host}" if destination.user else destination.host
         return shlex.join([*arguments, "-p", str(destination.port), login, "-s", "sftp"])
+
+    def _prepare_ssh_key(self) -> str:
+        """Return a path to the private key. ssh rejects a file with CRLF, without a final newline, or that others can read."""
+        path = self._secrets / SSH_KEY
+        given = path.read_bytes()
+        key = given.replace(b"\r\n", b"\n").strip() + b"\n"
+        if key == given and not path.stat().st_mode & 0o077:
+            return str(path)
+        descriptor = os.memfd_create(SSH_KEY)  # Keep the corrected copy off the disk.
+        weakref.finalize(self, os.close, descriptor)
+        os.fchmod(descriptor, 0o600)
+        os.write(descriptor, key)
+        return f"{Path('/proc/self').resolve()}/fd/{descriptor}"
+
+    def fingerprint_settings(self) -> str:
+        """Return a hash of the key, the credentials, and the tags."""
+        values = [(path.name, path.read_bytes()) for path in sorted(self._secrets.glob("*")) if path.is_file()]
+        return hashlib.sha256(msgspec.json.encode((values, self.own_tag, self._extra_tags))).hexdigest()
+
+    def _build_command(self, arguments: Sequence[str]) -> tuple[str, ...]:
+        unlocked = ("--no-lock",) if self.is_cluster and arguments[0] in _READ_COMMANDS else ()
+        return (self._restic, *self._options, *unlocked, *arguments)
 
     def run(self, *arguments: str, directory: Path | None = None) -> str:
         """Run restic and return its output; raises Unavailable or FailedPrecondition with the cause."""
@@ -239,7 +293,7 @@ class ResticRepository:
     @contextmanager
     def stream_restic_output(self, *arguments: str) -> Iterator[IO[bytes]]:
         """Run restic and yield its binary output; raises FailedPrecondition if restic fails."""
-        command = (self._restic, *self._options, *arguments)
+        command = self._build_command(arguments)
         with subprocess.Popen(
             command, env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
         ) as process:
@@ -258,10 +312,10 @@ class ResticRepository:
         def may_continue(process: ResticProcess) -> bool:
             if is_urgent and process.is_retrying:
                 return False
-            return not self._run_with_timeout(limit_s, "cat", "config", "--no-lock", "-q").code
+            return self._responds(limit_s)
 
         def run_once() -> ResticProcess:
-            process = ResticProcess((self._restic, *self._options, *arguments), self._environment, directory)
+            process = ResticProcess(self._build_command(arguments), self._environment, directory)
             process.wait(limit_s, may_continue)
             return process
 
@@ -271,8 +325,11 @@ class ResticRepository:
             return run_once()
         return process
 
+    def _responds(self, limit_s: float) -> bool:
+        return not self._run_with_timeout(limit_s, "cat", "config", "--no-lock", "-q").code
+
     def _run_with_timeout(self, limit_s: float, *arguments: str) -> ResticProcess:
-        process = ResticProcess((self._restic, *self._options, *arguments), self._environment, None)
+        process = ResticProcess(self._build_command(arguments), self._environment, None)
         process.wait(limit_s, lambda _: False)
         return process
 
@@ -323,7 +380,20 @@ class ResticRepository:
         if process.code and not process.is_repository_missing:
             raise self._explain_failure_to_open(process)
         self.open()
-        self.list_all_snapshots()  # This listing writes a lock file.
+        self.list_all_snapshots("--no-lock=false")  # This listing writes a lock file.
+
+    def read_listing(self) -> Listing:
+        """Return the complete backups, or the cause of a failure. Writes nothing, and doesn't wait for an outage to end."""
+        process = ResticProcess(self._build_command((*_LIST, "--no-lock")), self._environment, None)
+        process.wait(
+            min(self._stall_s, PROBE_STALL_S), lambda _: not process.is_retrying and self._responds(self._stall_s)
+        )
+        if process.code:
+            return Listing(
+                failure=process.classify_listing_failure(), message=str(self._explain_failure_to_open(process))
+            )
+        listing = self._parse_listing(process)
+        return Listing(snapshots=tuple(listing.backups), is_partial=listing.is_partial)
 
     def is_snapshot_empty(self, snapshot: Snapshot) -> bool:
         statistics = parse_json_line(self.run("stats", "--json", "-q", snapshot.id))
@@ -365,16 +435,15 @@ class ResticRepository:
         parent: str = "",
     ) -> tuple[SavedVolume, list[str]]:
         """Store a snapshot tagged as pending, and return it with the files that couldn't be read; raises a SwarmError."""
-        # Use --force to reread every file in two cases. If writers are still running, a memory-mapped file can change
-        # without a new modification time. If the last check found damage, the previous snapshot isn't a reliable base.
-        is_incremental = (is_quiesced or self.is_archive) and self.read_last_integrity_check().passed
+        # Without a parent, --force rereads every file. If the last check found damage, no parent is reliable.
+        is_incremental = self.read_last_integrity_check().passed
         base = ("--parent", parent) if parent and is_incremental else ("--force",)
         started_at, inode = SystemClock().wall(), directory.stat().st_ino
         started = f"{records.STARTED_TAG_PREFIX}{hook_started_at or started_at}"
         joined = ",".join(filter(None, (PENDING, started, self.own_tag, *self._extra_tags, *tags)))
         arguments = ("backup", "--json", *base, "--host", self.name, "--tag", joined)
         process = self._run_until_exit_or_stall(
-            *arguments, "--", directory.name, directory=directory.parent, is_urgent=is_quiesced
+            *arguments, "--", directory.name, directory=directory.parent, is_urgent=is_quiesced or self.is_cluster
         )
         summary = next((each for each in map(parse_json_line, process.output) if each.get("snapshot_id")), None)
         if summary is None or process.code not in {0, _INCOMPLETE_CODE}:
@@ -427,14 +496,22 @@ class ResticRepository:
         """Return whether a check on any node found damage, and no check of all data has passed since."""
         return bool(listing.damage_markers) or not self.read_last_integrity_check().passed
 
+    def verify_all_data(self, now: float) -> None:
+        """Read all stored data before a restore; raises a SwarmError for damage, or if the check is inconclusive."""
+        if self.is_cluster:
+            self.run("check", "-q", "--no-lock", _READ_ALL)
+        else:
+            self.check_integrity(now, read_all=True)
+
     def check_integrity(self, now: float, *, read_all: bool) -> None:
         """Check the repository's integrity and record the result.
 
         Only a check with ``read_all`` clears a record of earlier damage, because a check of a sample can miss the
         damage. Raises DataLoss for damage, and another SwarmError if the check is inconclusive.
         """
+        sample = _CLUSTER_MAINTENANCE_SIZE if self.is_cluster else CHECK_SAMPLE_SIZE
         process = self._run_until_exit_or_stall(
-            "check", "-q", _READ_ALL if read_all else f"--read-data-subset={CHECK_SAMPLE_SIZE}"
+            "check", "-q", _READ_ALL if read_all else f"--read-data-subset={sample}"
         )
         if process.code and not process.found_corruption:
             raise self._classify_failure("check", process)
@@ -472,52 +549,110 @@ def back_up_volume(
         if plan.skip_reason:
             print(f"nothing was uploaded: {plan.skip_reason}", flush=True)
             return None
-        earlier = [each for each in repository.open().backups if each.series == repository.series]
-        bookmarks = repository.open_bookmarks(directory).read()
-        lineage, tags = _record_lineage(repository, directory, earlier, bookmarks, now)
-        parent = next((each.id for each in earlier if each.lineage.token == lineage.previous), "")
-        hook_marker = _task_file_path(volume_copies.HOOK_STARTED_FILE)
-        hook_started_at = hook_marker.stat().st_mtime if hook_marker.exists() else 0.0
-        pending, unread = repository.back_up(
-            directory, is_quiesced=is_quiesced, hook_started_at=hook_started_at, tags=(*tags, *plan.tags), parent=parent
-        )
-        _task_file_path(volume_copies.READ_FILE).touch()
-        if unread:
-            # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and the next successful run
-            # deletes it.
-            with suppress(SwarmError):
-                repository.run("forget", "-q", pending.id)
-            more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
-            raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
-        is_consistent = is_quiesced or repository.is_archive
-        warnings = [] if is_consistent else list(_check_databases(directory, pending.at, hook_started_at or pending.at))
-        snapshot, listing = repository.mark_snapshot_complete(pending.id, INCONSISTENT if warnings else CONSISTENT)
-        saved_volume = msgspec.structs.replace(pending, id=snapshot.id[:8], at=snapshot.created_at)
-        _write_backup_result(listing.backups, saved_volume)
-        print(
-            f"snapshot {saved_volume.id}: {format_size(saved_volume.size_bytes)}, of which {format_size(saved_volume.stored_bytes)} are new",
-            flush=True,
-        )
-        leftovers = [each for each in listing.leftovers if _is_abandoned(each, bookmarks, now)]
-        listing = msgspec.structs.replace(listing, leftovers=leftovers)
-        warnings += _check_and_prune_repository(repository, listing, snapshot, saved_volume, keep, now)
-        branches = list_open_branches(each for each in listing.backups if each.series == snapshot.series)
-        if others := [each.head for each in branches if snapshot not in each.snapshots]:
-            warnings.append(
-                format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at))
-            )
-    if warnings:
-        write_task_message("; ".join(warnings))
-        print(*(f"warning: {each}" for each in warnings), sep="\n", flush=True)
-    return saved_volume
+        if os.environ.get(records.SKIP_UNCHANGED):
+            upload = _upload_if_changed(repository, directory, plan, keep, now, is_quiesced=is_quiesced)
+        else:
+            plan = UploadPlan(tags=plan.tags)
+            upload = _upload(repository, directory, plan, keep, now, UploadRecord(), is_quiesced=is_quiesced)
+    if upload.warnings:
+        write_task_message("; ".join(upload.warnings))
+        print(*(f"warning: {each}" for each in upload.warnings), sep="\n", flush=True)
+    return upload.saved
+
+
+def _upload_if_changed(
+    repository: ResticRepository,
+    directory: Path,
+    plan: UploadPlan,
+    keep: Sequence[str],
+    now: float,
+    *,
+    is_quiesced: bool,
+) -> UploadRecord:
+    """Upload a volume, or report the last upload again if that has the same data and settings."""
+    last = read_upload_record(repository.upload_record)
+    own = (
+        each for each in repository.open_bookmarks(directory).read() if each.destination == repository.destination_id
+    )
+    if (newest := next(own, None)) is None or newest.token != last.token or newest.supersedes:
+        last = UploadRecord(read_all_at=last.read_all_at)
+    data = fingerprint_tree(directory) if plan.fingerprint is None else plan.fingerprint
+    requests = [os.environ.get(each) for each in (records.SKIP_UNCHANGED, records.KEEP_CURRENT)]
+    is_unused = _task_file_path(volume_copies.UNUSED_FILE).exists()
+    inputs = (data, repository.fingerprint_settings(), requests, keep, is_quiesced, is_unused)
+    fingerprint = hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()
+    if data and fingerprint == last.fingerprint and last.saved is not None and not last.is_full_read_due(now):
+        saved = last.saved if plan.as_of is None else msgspec.structs.replace(last.saved, at=plan.as_of)
+        _write_backup_result(last.backups, saved)
+        print(f"nothing was uploaded: the data is unchanged since snapshot {saved.id}", flush=True)
+        return last
+    write_upload_record(repository.upload_record, UploadRecord(read_all_at=last.read_all_at))
+    if plan.fingerprint is None and not is_quiesced:
+        settle_timestamps(directory)
+    upload = _upload(repository, directory, plan, keep, now, last, is_quiesced=is_quiesced)
+    write_upload_record(repository.upload_record, msgspec.structs.replace(upload, fingerprint=fingerprint))
+    return upload
+
+
+def _upload(
+    repository: ResticRepository,
+    directory: Path,
+    plan: UploadPlan,
+    keep: Sequence[str],
+    now: float,
+    last: UploadRecord,
+    *,
+    is_quiesced: bool,
+) -> UploadRecord:
+    known = last.backups if last.has_recent_listing(now) else repository.open().backups
+    earlier = [each for each in known if each.series == repository.series]
+    bookmarks = repository.open_bookmarks(directory).read()
+    lineage, tags = _record_lineage(repository, directory, earlier, now)
+    parent = next((each.id for each in earlier if each.lineage.token == lineage.previous), "")
+    if last.is_full_read_due(now) and not (is_quiesced or repository.is_archive):
+        parent = ""  # A running writer can change a memory-mapped file without a new modification time.
+    hook_marker = _task_file_path(volume_copies.HOOK_STARTED_FILE)
+    hook_started_at = hook_marker.stat().st_mtime if hook_marker.exists() else 0.0
+    pending, unread = repository.back_up(
+        directory, is_quiesced=is_quiesced, hook_started_at=hook_started_at, tags=(*tags, *plan.tags), parent=parent
+    )
+    _task_file_path(volume_copies.READ_FILE).touch()
+    if unread:
+        # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and the next successful run
+        # deletes it.
+        with suppress(SwarmError):
+            repository.run("forget", "-q", pending.id)
+        more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
+        raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
+    is_consistent = is_quiesced or repository.is_archive
+    warnings = [] if is_consistent else list(_check_databases(directory, pending.at, hook_started_at or pending.at))
+    snapshot, listing = repository.mark_snapshot_complete(pending.id, INCONSISTENT if warnings else CONSISTENT)
+    saved_volume = msgspec.structs.replace(
+        pending, id=snapshot.id[:8], at=snapshot.created_at if plan.as_of is None else plan.as_of
+    )
+    _write_backup_result(listing.backups, saved_volume)
+    print(
+        f"snapshot {saved_volume.id}: {format_size(saved_volume.size_bytes)}, of which {format_size(saved_volume.stored_bytes)} are new",
+        flush=True,
+    )
+    leftovers = [each for each in listing.leftovers if _is_abandoned(each, bookmarks, now)]
+    listing = msgspec.structs.replace(listing, leftovers=leftovers)
+    problems = list(_check_and_prune_repository(repository, listing, snapshot, saved_volume, keep, now))
+    branches = list_open_branches(each for each in listing.backups if each.series == snapshot.series)
+    if others := [each.head for each in branches if snapshot not in each.snapshots]:
+        problems.append(format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at)))
+    return UploadRecord(
+        read_all_at=now if last.is_full_read_due(now) else last.read_all_at,
+        at=now,
+        token="" if problems else lineage.token,  # Only another upload can show that a problem is resolved.
+        saved=saved_volume,
+        backups=tuple(listing.backups),
+        warnings=(*warnings, *problems),
+    )
 
 
 def _record_lineage(
-    repository: ResticRepository,
-    directory: Path,
-    earlier: Sequence[Snapshot],
-    bookmarks: Sequence[Bookmark],
-    now: float,
+    repository: ResticRepository, directory: Path, earlier: Sequence[Snapshot], now: float
 ) -> tuple[Lineage, tuple[str, ...]]:
     """Bookmark the next snapshot in the volume, and return its lineage and tags."""
     request = os.environ.get(records.KEEP_CURRENT, "")
@@ -527,18 +662,24 @@ def _record_lineage(
     # Without a lineage, only the tag of another job shows that a snapshot is from another volume of this name.
     writer = "" if legacy is None or legacy.series else find_tag_value(legacy.tags or (), records.JOB_TAG_PREFIX)
     is_foreign = bool(writer) and records.JOB_TAG_PREFIX + writer != repository.own_tag and not repository.was_opened
-    lineage, updated = plan_backup(
-        group_branches(earlier),
-        bookmarks,
-        secrets.token_hex(TOKEN_LENGTH // 2),
-        now,
-        destination=repository.destination_id,
-        is_empty=is_empty,
-        was_empty=is_empty and legacy is not None and repository.is_snapshot_empty(legacy),
-        may_adopt=not is_foreign and all(each.destination != repository.destination_id for each in bookmarks),
-        supersedes_all=is_requested and all(_REQUEST_TAG + request not in (each.tags or ()) for each in earlier),
-    )
-    repository.open_bookmarks(directory).write(updated)
+    was_empty = is_empty and legacy is not None and repository.is_snapshot_empty(legacy)
+    keeps_current = is_requested and all(_REQUEST_TAG + request not in (each.tags or ()) for each in earlier)
+    store = repository.open_bookmarks(directory)
+    with store.lock():
+        bookmarks = store.read()
+        lineage, updated = plan_backup(
+            group_branches(earlier),
+            bookmarks,
+            secrets.token_hex(TOKEN_LENGTH // 2),
+            now,
+            destination=repository.destination_id,
+            is_empty=is_empty,
+            was_empty=was_empty,
+            may_adopt=not is_foreign and all(each.destination != repository.destination_id for each in bookmarks),
+            supersedes_all=keeps_current
+            or is_restored_from_other_job(earlier, bookmarks, is_cluster=repository.is_cluster),
+        )
+        store.write(updated)
     return lineage, (*lineage.format_tags(), *([_REQUEST_TAG + request] if is_requested else []))
 
 
@@ -573,7 +714,10 @@ def _check_and_prune_repository(
     keep: Sequence[str],
     now: float,
 ) -> Iterator[str]:
-    """Check the repository if that is due, delete old snapshots, and yield warnings; raises DataLoss."""
+    """Check the repository if that is due, delete old snapshots, and yield warnings; raises DataLoss.
+
+    Deleted backups are also removed from ``listing``.
+    """
     is_damaged = repository.is_damaged(listing)
     has_history = len(listing.backups) > 1
     is_checked = False
@@ -599,20 +743,19 @@ def _check_and_prune_repository(
         series = [each for each in listing.backups if each.series == written.series]
         expired = list_expired_snapshots(series, written, keep, repository.own_tag)
         is_frequent = sum(each.created_at > now - 3600 for each in series) > 2
-        if expired and (is_checked or not is_frequent or len(expired) >= _EXPIRED_SHARE * len(series)):
+        batch = _CLUSTER_EXPIRED_MIN if repository.is_cluster else _EXPIRED_SHARE * len(series)
+        if expired and (is_checked or not is_frequent or len(expired) >= batch):
             try:
                 repository.delete_snapshots(expired)
             finally:
-                _write_backup_result(repository.list_all_snapshots("--no-lock").backups, saved_volume)
-        if keep and is_checked:
+                listing.backups[:] = repository.list_all_snapshots("--no-lock").backups
+                _write_backup_result(listing.backups, saved_volume)
+        if keep and repository.is_cluster and (is_checked or not written.lineage.number % _CLUSTER_PRUNE_INTERVAL):
+            repository.run("prune", "-q", f"--max-repack-size={_CLUSTER_MAINTENANCE_SIZE}")
+        elif keep and is_checked:
             repository.run("prune", "-q")
     except (FailedPrecondition, Unavailable) as error:
         yield f"old snapshots were not deleted: {error}"
-
-
-def verify_all_backup_data(repository: ResticRepository) -> None:
-    """Read all stored data; raises DataLoss for damage, and another SwarmError if the check is inconclusive."""
-    repository.check_integrity(SystemClock().wall(), read_all=True)
 
 
 def _find_snapshot_by_id_prefix(snapshots: Sequence[Snapshot], prefix: str) -> Snapshot | None:

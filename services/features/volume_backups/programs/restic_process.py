@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
+from swarmbus.features.volume_backups.core.listings import ListingFailure
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.clock import SystemClock
 
@@ -40,6 +41,12 @@ _UNREACHABLE: Final = re.compile(
     re.IGNORECASE,
 )
 _DENIED: Final = re.compile(r"\((401|403|502|503|504)\)|permission denied|access denied", re.IGNORECASE)
+_WRONG_KEY: Final = "wrong password or no key found"
+_REJECTED_LOGIN: Final = re.compile(
+    r"\((401|403)\)|access denied|permission denied|access key id|signature we calculated|no credentials found"
+    r"|token (has expired|included in the request is invalid)|\b(unauthorized|forbidden)\b",
+    re.IGNORECASE,
+)
 _DAMAGED: Final = re.compile(r"repository contains errors|LoadIndex returned errors")
 _NOISE: Final = re.compile(
     r"\s|$|Is there a repository|(rest|s3|sftp):\S+$|github\.com/|main\.|runtime\.|golang\.org/|signal \w+ received"
@@ -122,7 +129,17 @@ class ResticProcess:
     @property
     def is_repository_missing(self) -> bool:
         """Whether the destination responded that it has no such repository."""
-        return any(_MISSING.search(line) for line in self.errors)
+        # S3 also reports an unknown access key with "does not exist".
+        return any(_MISSING.search(line) and not _REJECTED_LOGIN.search(line) for line in self.errors)
+
+    def classify_listing_failure(self) -> ListingFailure:
+        if self.is_repository_missing:
+            return ListingFailure.NO_REPOSITORY
+        if any(_REJECTED_LOGIN.search(line) for line in self.errors):
+            return ListingFailure.REJECTED_CREDENTIALS
+        if self.is_repository_unreachable:
+            return ListingFailure.UNREACHABLE
+        return ListingFailure.WRONG_KEY if any(_WRONG_KEY in line for line in self.errors) else ListingFailure.OTHER
 
     @property
     def is_out_of_space(self) -> bool:
@@ -183,7 +200,9 @@ class ResticProcess:
             self.is_retrying = False
         elif found := _RETRY.search(line):
             self.is_retrying = True
-            self._is_hopeless |= bool(_PERMANENT.search(found[1]))
+            self._is_hopeless |= bool(
+                _PERMANENT.search(found[1]) or _REJECTED_LOGIN.search(found[1]) or _MISSING.search(line)
+            )
 
 
 def parse_json_line(line: str) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from swarmbus.features.volume_backups.core.branches import (
     bookmark_restore,
     group_branches,
     list_open_branches,
+    mark_restore,
 )
 from swarmbus.features.volume_backups.core.snapshot_selection import (
     SELECTION,
@@ -38,7 +39,6 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
 from swarmbus.features.volume_backups.programs import database_files
 from swarmbus.features.volume_backups.programs.restic import (
     ResticRepository,
-    verify_all_backup_data,
     write_task_message,
 )
 from swarmbus.features.volume_backups.programs.restic_process import parse_json_line
@@ -76,7 +76,7 @@ def run_restore_task(
     # A restore test must not pass on a repository that is known to be damaged, so check such a repository first. A
     # regular restore skips that check in order to recover as much data as possible.
     if read_all or (TESTED_VOLUME in os.environ and repository.is_damaged(repository.list_all_snapshots())):
-        verify_all_backup_data(repository)
+        repository.verify_all_data(now)
     directory = Path(os.environ[VOLUME_PATH_VARIABLE])
     bookmark = restore_snapshot(
         repository,
@@ -89,7 +89,9 @@ def run_restore_task(
     )
     # Record that the user has chosen this data, so that the volume's next backup reports no conflict.
     store = repository.open_bookmarks(directory)
-    store.write((bookmark, *(each for each in store.read() if each.destination != bookmark.destination)))
+    added = (bookmark, mark_restore(now, is_cluster=repository.is_cluster))
+    replaced = {each.destination for each in added}
+    store.write((*added, *(each for each in store.read() if each.destination not in replaced)))
 
 
 def find_matching_snapshot(snapshots: Sequence[Snapshot], selection: SnapshotSelector, repository: str) -> Snapshot:

@@ -22,6 +22,8 @@ class UploadPlan(Value, frozen=True, kw_only=True):
 
     None selects the metadata of the volume's files. An empty string forces an upload.
     """
+    as_of: float | None = None
+    """The time up to which the data is complete. A job with ``SKIP_UNCHANGED`` reports it as its last backup's time."""
 
 
 class UploadsPart(FeaturePart, frozen=True, kw_only=True):
