@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from swarmbus.features.volume_backups.programs import restic, restoring
+from swarmbus.features.volume_backups.programs import restoring, uploading
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import KEEP_CURRENT, RESTORED_PATHS
 from swarmbus.kit.errors import FailedPrecondition
@@ -85,7 +85,7 @@ def test_always_empty_volume_keeps_its_branch_without_extended_attributes(
 
 def test_upload_plan_and_partial_restore(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     plans = UploadPlan(skip_reason="no base backup"), UploadPlan(tags=("covers=1-2",))
-    monkeypatch.setattr(restic, "plan_upload", Mock(side_effect=plans))
+    monkeypatch.setattr(uploading, "plan_upload", Mock(side_effect=plans))
     for name in ("wal/1A", "wal/1C", "base/1/table", "base/2/table"):
         (job.volume / name).parent.mkdir(parents=True, exist_ok=True)
         (job.volume / name).write_text(name)

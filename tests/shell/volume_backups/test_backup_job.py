@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmbus.features.volume_backups.programs import restic
+from swarmbus.features.volume_backups.programs import restic, uploading
 from swarmbus.features.volume_backups.programs.restic_rest_server import RepositoryServer
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
@@ -73,7 +73,7 @@ class Job:
     def save(self, *keep: str, node: str = "n1", weeks_later: int = 0) -> SavedVolume:
         (self.base_dir / MESSAGE_FILE).unlink(missing_ok=True)
         now = time.time() + weeks_later * WEEK_S
-        return restic.back_up_volume(self.repository(node), self.volume, keep, now, is_quiesced=True)
+        return uploading.back_up_volume(self.repository(node), self.volume, keep, now, is_quiesced=True)
 
     def command(self, *arguments: str) -> list[str]:
         """Return a restic command that opens the repository's directory, as an administrator would."""
@@ -263,7 +263,7 @@ def test_backup_store_errors_include_cause_and_path(job: Job, monkeypatch: pytes
         job.save()
     monkeypatch.setattr(Path, "open", deny_keys)
     with pytest.raises(Unavailable, match=f"Permission denied: {job.stored}/keys/.*chown -R"):
-        restic.check_repository_usable(job.repository())
+        uploading.check_repository_usable(job.repository())
     assert "word" not in job.message().replace("password", "")
 
 
@@ -271,7 +271,7 @@ def test_deleted_backup_repository_is_reported_instead_of_recreated(job: Job) ->
     job.repository().open()
     shutil.rmtree(job.stored)
     with pytest.raises(Unavailable, match="is missing from n2:/backups"):
-        restic.check_repository_usable(job.repository())
+        uploading.check_repository_usable(job.repository())
     assert not job.stored.exists()
 
 
@@ -280,7 +280,7 @@ def test_connection_error_is_not_reported_as_missing_repository(job: Job) -> Non
     job.store.shutdown()
     job.store.server_close()
     with pytest.raises(Unavailable, match="cannot open the repository at n2:/backups") as raised:
-        restic.check_repository_usable(job.repository(stall_s=SHORT_STALL_S))
+        uploading.check_repository_usable(job.repository(stall_s=SHORT_STALL_S))
     assert job.message() == str(raised.value)
     assert "swarm:word" not in job.message()
 

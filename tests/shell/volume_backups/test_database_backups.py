@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
-from swarmbus.features.volume_backups.programs import restic
+from swarmbus.features.volume_backups.programs import uploading
 from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
 from swarmbus.features.volume_backups.records import PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME
@@ -43,7 +43,7 @@ def back_up(job: Job, hook: str = "", *, is_quiesced: bool = False) -> str:
     if hook:
         (job.base_dir / HOOK_STARTED_FILE).touch()
         subprocess.run(["sh", "-c", hook], cwd=job.volume, check=True)
-    restic.back_up_volume(job.repository(), job.volume, (), time.time(), is_quiesced=is_quiesced)
+    uploading.back_up_volume(job.repository(), job.volume, (), time.time(), is_quiesced=is_quiesced)
     return job.message()
 
 

@@ -29,14 +29,14 @@ def _add_save_arguments(parser: CommandParser) -> None:
 
 
 async def _save_volume_backup(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for this subcommand
+    from swarmbus.features.volume_backups.programs import restic, uploading  # noqa: PLC0415
 
     keep = [f"--keep-{kind}={number}" for kind in _KINDS if (number := getattr(flags, f"keep_{kind}")) is not None]
     repository = restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
     if flags.preflight:
-        restic.check_repository_usable(repository)
+        uploading.check_repository_usable(repository)
     else:
-        restic.back_up_volume(
+        uploading.back_up_volume(
             repository, Path(os.environ[VOLUME_PATH_VARIABLE]), keep, context.clock.wall(), is_quiesced=flags.still
         )
 

@@ -1,8 +1,4 @@
-"""Implements the task of a backup job: stores a restic snapshot, checks the repository, and applies the retention
-policy.
-
-The agent passes the paths of the volume's directory and of a result file in the environment
-(``agent/shell/volume_copy_tasks.py``).
+"""Accesses one restic repository.
 
 restic stores a snapshot even if it couldn't read some files. Each new snapshot therefore has the tag ``PENDING``, which
 is removed when this module accepts the snapshot as complete.
@@ -15,11 +11,6 @@ Invariants:
 
 - Only accepted snapshots are treated as backups (``Repository.snapshots``). Snapshots from releases that don't use
   ``PENDING`` are treated as accepted.
-- After an integrity check finds damage, every run fails and deletes no backups until a check of all data passes.
-- The retention policy deletes only snapshots of the volume's branch (``core/branches.py``). If the job sets
-  ``RETENTION_TAG``, it deletes only the job's own.
-- A snapshot with the files of a running database succeeds with a warning, unless the job's hook has just written a
-  consistent copy of that database (``database_files.py``).
 - A repository is never created at a destination where one existed before.
 - With ``RECOVERY_KEY``, listing, verifying, and restoring write nothing to the destination, and ignore its locks.
 """
@@ -30,14 +21,12 @@ import hashlib
 import hmac
 import os
 import re
-import secrets
 import shlex
 import socket
 import subprocess
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Final
@@ -48,31 +37,14 @@ from msgspec import Struct
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core.branches import (
     TOKEN_LENGTH,
-    Bookmark,
-    Lineage,
     Snapshot,
     find_tag_value,
-    group_branches,
-    is_restored_from_other_job,
-    list_open_branches,
-    plan_backup,
 )
 from swarmbus.features.volume_backups.core.listings import Listing
-from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.programs.bookmarks import BookmarkStore
-from swarmbus.features.volume_backups.programs.change_detection import (
-    UploadRecord,
-    fingerprint_tree,
-    read_upload_record,
-    settle_timestamps,
-    write_upload_record,
-)
-from swarmbus.features.volume_backups.programs.database_files import describe_databases, find_databases
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess, parse_json_line
 from swarmbus.features.volume_backups.programs.restic_rest_server import USERNAME
 from swarmbus.features.volume_backups.programs.unreadable_files import list_unreadable_files
-from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
-from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.features.volume_backups.spec.destinations import (
     BUCKET_HINT,
     Destination,
@@ -85,9 +57,7 @@ from swarmbus.features.volume_backups.spec.destinations import (
 )
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.legacy_text import format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
-from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -105,34 +75,22 @@ LONG_STALL_FACTOR: Final = 10
 """Multiplies ``STALL_S`` for operations that aren't urgent, so that they survive a short outage."""
 PENDING: Final = "swarmbus-pending"
 """Tag of a snapshot that hasn't been accepted as complete."""
-UNREAD_LISTED_MAX: Final = 3
 _COMPLETE: Final = "swarmbus-complete-"
 """Tag prefix of a marker snapshot that records a pending snapshot as complete. The pending snapshot's ID follows it."""
 _DAMAGED: Final = "swarmbus-damaged"
 """Tag of a marker snapshot that records a failed integrity check."""
 _MARKER_TIME: Final = "2000-01-01 00:00:00"
 """Marker snapshots get this old timestamp so that ``restic restore latest`` doesn't select them."""
-_EXPIRED_SHARE: Final = 0.05
-"""To save requests, a frequent job deletes expired snapshots only once they are this share of all snapshots."""
-_ABANDONED_S: Final = 7 * 86400.0
-"""The age at which the pending snapshot of another writer is deleted."""
-_REQUEST_LIFETIME_S: Final = 86400.0
-"""How long ``KEEP_CURRENT`` waits for a backup that succeeds."""
-_REQUEST_TAG: Final = "swarmbus-kept-"
-"""Tag prefix of a snapshot. The value of ``KEEP_CURRENT`` follows, so that the request applies only once."""
 _INCOMPLETE_CODE: Final = 3
 _LIST: Final = ("snapshots", "--json", "-q")
 _READ_COMMANDS: Final = frozenset({"cat", "dump", "find", "list", "ls", "restore", "snapshots", "stats"})
-_CLUSTER_MAINTENANCE_SIZE: Final = "128M"
+CLUSTER_MAINTENANCE_SIZE: Final = "128M"
 """The most data that a cluster job checks or repacks in one run, because its next upload waits for that."""
-_CLUSTER_PRUNE_INTERVAL: Final = 240
-"""A cluster job prunes after this many uploads. Each adds an index file, which a recovery has to download."""
-_CLUSTER_EXPIRED_MIN: Final = 10
 _READ_ALL: Final = "--read-data"
 _SKIPPED_SNAPSHOT: Final = re.compile(r"could not load snapshot|Ignoring ")
 
 
-class _SnapshotListing(Struct, frozen=True):
+class SnapshotListing(Struct, frozen=True):
     """The snapshots of a repository, grouped into backups, leftovers, and damage markers."""
 
     backups: list[Snapshot]
@@ -343,10 +301,10 @@ class ResticRepository:
             return Unavailable(f"cannot reach {self._where}: {cause}")
         return FailedPrecondition(f"restic {command} failed: {cause}")
 
-    def open(self) -> _SnapshotListing:
+    def open(self) -> SnapshotListing:
         """Return the snapshots, and create the repository if there has never been one; raises a SwarmError."""
         process = self._run_until_exit_or_stall(*_LIST, "--no-lock", is_urgent=True)
-        listing = _SnapshotListing([], [], [], is_partial=False)
+        listing = SnapshotListing([], [], [], is_partial=False)
         if process.code and process.is_repository_missing:
             if self.was_opened:
                 raise Unavailable(
@@ -403,14 +361,14 @@ class ResticRepository:
         """Return the snapshots that were accepted as complete backups, oldest first; raises a SwarmError."""
         return self.list_all_snapshots().backups
 
-    def list_all_snapshots(self, *flags: str) -> _SnapshotListing:
+    def list_all_snapshots(self, *flags: str) -> SnapshotListing:
         """Return every snapshot of the volume, including incomplete snapshots and markers; raises a SwarmError."""
         process = self._run_until_exit_or_stall(*_LIST, *flags, is_urgent=True)
         if process.code:
             raise self._classify_failure("snapshots", process)
         return self._parse_listing(process)
 
-    def _parse_listing(self, process: ResticProcess) -> _SnapshotListing:
+    def _parse_listing(self, process: ResticProcess) -> SnapshotListing:
         listed = msgspec.json.decode("".join(process.output), type=list[Snapshot] | None) or []
         own = sorted((each for each in listed if each.hostname == self.name), key=lambda each: each.created_at)
         markers = [(each.tags[0], each) for each in listed if each.hostname == self._marker_host and each.tags]
@@ -418,7 +376,7 @@ class ResticRepository:
         backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
         in_use = {_DAMAGED, *(_COMPLETE + each.id for each in backups)}
         unused = [each for tag, each in markers if tag.startswith(_COMPLETE) and tag not in in_use]
-        return _SnapshotListing(
+        return SnapshotListing(
             backups=backups,
             leftovers=[*(each for each in own if _COMPLETE + each.id not in in_use), *unused],
             damage_markers=[each for tag, each in markers if tag == _DAMAGED],
@@ -459,7 +417,7 @@ class ResticRepository:
         )
         return pending, unread
 
-    def mark_snapshot_complete(self, pending_id: str, tag: str) -> tuple[Snapshot, _SnapshotListing]:
+    def mark_snapshot_complete(self, pending_id: str, tag: str) -> tuple[Snapshot, SnapshotListing]:
         """Accept a pending snapshot as a complete backup, and return it with the updated listing; raises a SwarmError."""
         # restic exits with code 0 even if it fails to remove the tag, so list the snapshots to verify the result.
         self._run_until_exit_or_stall("tag", "-q", "--remove", PENDING, "--add", tag, pending_id)
@@ -492,7 +450,7 @@ class ResticRepository:
                 return record
         return _IntegrityCheckRecord()
 
-    def is_damaged(self, listing: _SnapshotListing) -> bool:
+    def is_damaged(self, listing: SnapshotListing) -> bool:
         """Return whether a check on any node found damage, and no check of all data has passed since."""
         return bool(listing.damage_markers) or not self.read_last_integrity_check().passed
 
@@ -509,7 +467,7 @@ class ResticRepository:
         Only a check with ``read_all`` clears a record of earlier damage, because a check of a sample can miss the
         damage. Raises DataLoss for damage, and another SwarmError if the check is inconclusive.
         """
-        sample = _CLUSTER_MAINTENANCE_SIZE if self.is_cluster else CHECK_SAMPLE_SIZE
+        sample = CLUSTER_MAINTENANCE_SIZE if self.is_cluster else CHECK_SAMPLE_SIZE
         process = self._run_until_exit_or_stall(
             "check", "-q", _READ_ALL if read_all else f"--read-data-subset={sample}"
         )
@@ -528,168 +486,6 @@ class ResticRepository:
             raise DataLoss(f"the backup repository is damaged: {process.summarize_errors()}")
 
 
-def check_repository_usable(repository: ResticRepository) -> None:
-    """Verify that the repository is reachable, writable, and not locked; raises a SwarmError."""
-    with _report_errors_to_agent():
-        repository.probe()
-
-
-def back_up_volume(
-    repository: ResticRepository, directory: Path, keep: Sequence[str], now: float, *, is_quiesced: bool
-) -> SavedVolume | None:
-    """Back up a volume, and record the repository's backups for the agent; raises a SwarmError.
-
-    If ``is_quiesced``, the tasks that write to the volume are stopped until it has been read. Returns None if the
-    volume's feature skips the upload.
-    """
-    with suppress(FileNotFoundError):
-        print(_task_file_path(volume_copies.HOOK_OUTPUT_FILE).read_text(), end="", flush=True)
-    with _report_errors_to_agent():
-        plan = plan_upload(directory, os.environ)
-        if plan.skip_reason:
-            print(f"nothing was uploaded: {plan.skip_reason}", flush=True)
-            return None
-        if os.environ.get(records.SKIP_UNCHANGED):
-            upload = _upload_if_changed(repository, directory, plan, keep, now, is_quiesced=is_quiesced)
-        else:
-            plan = UploadPlan(tags=plan.tags)
-            upload = _upload(repository, directory, plan, keep, now, UploadRecord(), is_quiesced=is_quiesced)
-    if upload.warnings:
-        write_task_message("; ".join(upload.warnings))
-        print(*(f"warning: {each}" for each in upload.warnings), sep="\n", flush=True)
-    return upload.saved
-
-
-def _upload_if_changed(
-    repository: ResticRepository,
-    directory: Path,
-    plan: UploadPlan,
-    keep: Sequence[str],
-    now: float,
-    *,
-    is_quiesced: bool,
-) -> UploadRecord:
-    """Upload a volume, or report the last upload again if that has the same data and settings."""
-    last = read_upload_record(repository.upload_record)
-    own = (
-        each for each in repository.open_bookmarks(directory).read() if each.destination == repository.destination_id
-    )
-    if (newest := next(own, None)) is None or newest.token != last.token or newest.supersedes:
-        last = UploadRecord(read_all_at=last.read_all_at)
-    data = fingerprint_tree(directory) if plan.fingerprint is None else plan.fingerprint
-    requests = [os.environ.get(each) for each in (records.SKIP_UNCHANGED, records.KEEP_CURRENT)]
-    is_unused = _task_file_path(volume_copies.UNUSED_FILE).exists()
-    inputs = (data, repository.fingerprint_settings(), requests, keep, is_quiesced, is_unused)
-    fingerprint = hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()
-    if data and fingerprint == last.fingerprint and last.saved is not None and not last.is_full_read_due(now):
-        saved = last.saved if plan.as_of is None else msgspec.structs.replace(last.saved, at=plan.as_of)
-        _write_backup_result(last.backups, saved)
-        print(f"nothing was uploaded: the data is unchanged since snapshot {saved.id}", flush=True)
-        return last
-    write_upload_record(repository.upload_record, UploadRecord(read_all_at=last.read_all_at))
-    if plan.fingerprint is None and not is_quiesced:
-        settle_timestamps(directory)
-    upload = _upload(repository, directory, plan, keep, now, last, is_quiesced=is_quiesced)
-    write_upload_record(repository.upload_record, msgspec.structs.replace(upload, fingerprint=fingerprint))
-    return upload
-
-
-def _upload(
-    repository: ResticRepository,
-    directory: Path,
-    plan: UploadPlan,
-    keep: Sequence[str],
-    now: float,
-    last: UploadRecord,
-    *,
-    is_quiesced: bool,
-) -> UploadRecord:
-    known = last.backups if last.has_recent_listing(now) else repository.open().backups
-    earlier = [each for each in known if each.series == repository.series]
-    bookmarks = repository.open_bookmarks(directory).read()
-    lineage, tags = _record_lineage(repository, directory, earlier, now)
-    parent = next((each.id for each in earlier if each.lineage.token == lineage.previous), "")
-    if last.is_full_read_due(now) and not (is_quiesced or repository.is_archive):
-        parent = ""  # A running writer can change a memory-mapped file without a new modification time.
-    hook_marker = _task_file_path(volume_copies.HOOK_STARTED_FILE)
-    hook_started_at = hook_marker.stat().st_mtime if hook_marker.exists() else 0.0
-    pending, unread = repository.back_up(
-        directory, is_quiesced=is_quiesced, hook_started_at=hook_started_at, tags=(*tags, *plan.tags), parent=parent
-    )
-    _task_file_path(volume_copies.READ_FILE).touch()
-    if unread:
-        # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and the next successful run
-        # deletes it.
-        with suppress(SwarmError):
-            repository.run("forget", "-q", pending.id)
-        more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
-        raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
-    is_consistent = is_quiesced or repository.is_archive
-    warnings = [] if is_consistent else list(_check_databases(directory, pending.at, hook_started_at or pending.at))
-    snapshot, listing = repository.mark_snapshot_complete(pending.id, INCONSISTENT if warnings else CONSISTENT)
-    saved_volume = msgspec.structs.replace(
-        pending, id=snapshot.id[:8], at=snapshot.created_at if plan.as_of is None else plan.as_of
-    )
-    _write_backup_result(listing.backups, saved_volume)
-    print(
-        f"snapshot {saved_volume.id}: {format_size(saved_volume.size_bytes)}, of which {format_size(saved_volume.stored_bytes)} are new",
-        flush=True,
-    )
-    leftovers = [each for each in listing.leftovers if _is_abandoned(each, bookmarks, now)]
-    listing = msgspec.structs.replace(listing, leftovers=leftovers)
-    problems = list(_check_and_prune_repository(repository, listing, snapshot, saved_volume, keep, now))
-    branches = list_open_branches(each for each in listing.backups if each.series == snapshot.series)
-    if others := [each.head for each in branches if snapshot not in each.snapshots]:
-        problems.append(format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at)))
-    return UploadRecord(
-        read_all_at=now if last.is_full_read_due(now) else last.read_all_at,
-        at=now,
-        token="" if problems else lineage.token,  # Only another upload can show that a problem is resolved.
-        saved=saved_volume,
-        backups=tuple(listing.backups),
-        warnings=(*warnings, *problems),
-    )
-
-
-def _record_lineage(
-    repository: ResticRepository, directory: Path, earlier: Sequence[Snapshot], now: float
-) -> tuple[Lineage, tuple[str, ...]]:
-    """Bookmark the next snapshot in the volume, and return its lineage and tags."""
-    request = os.environ.get(records.KEEP_CURRENT, "")
-    is_requested = bool(request) and now < float(request) + _REQUEST_LIFETIME_S
-    is_empty = all(each.name == "lost+found" for each in directory.iterdir())
-    legacy = earlier[-1] if earlier and not earlier[-1].lineage.number else None
-    # Without a lineage, only the tag of another job shows that a snapshot is from another volume of this name.
-    writer = "" if legacy is None or legacy.series else find_tag_value(legacy.tags or (), records.JOB_TAG_PREFIX)
-    is_foreign = bool(writer) and records.JOB_TAG_PREFIX + writer != repository.own_tag and not repository.was_opened
-    was_empty = is_empty and legacy is not None and repository.is_snapshot_empty(legacy)
-    keeps_current = is_requested and all(_REQUEST_TAG + request not in (each.tags or ()) for each in earlier)
-    store = repository.open_bookmarks(directory)
-    with store.lock():
-        bookmarks = store.read()
-        lineage, updated = plan_backup(
-            group_branches(earlier),
-            bookmarks,
-            secrets.token_hex(TOKEN_LENGTH // 2),
-            now,
-            destination=repository.destination_id,
-            is_empty=is_empty,
-            was_empty=was_empty,
-            may_adopt=not is_foreign and all(each.destination != repository.destination_id for each in bookmarks),
-            supersedes_all=keeps_current
-            or is_restored_from_other_job(earlier, bookmarks, is_cluster=repository.is_cluster),
-        )
-        store.write(updated)
-    return lineage, (*lineage.format_tags(), *([_REQUEST_TAG + request] if is_requested else []))
-
-
-def _is_abandoned(leftover: Snapshot, bookmarks: Sequence[Bookmark], now: float) -> bool:
-    """Return False for a pending snapshot that another writer may be about to accept."""
-    lineage = leftover.lineage
-    is_own = any(each.token == lineage.token for each in bookmarks)
-    return is_own or not lineage.number or now - leftover.created_at > _ABANDONED_S
-
-
 def _is_known_host(name: str) -> bool:
     try:
         socket.getaddrinfo(name, None)
@@ -698,101 +494,5 @@ def _is_known_host(name: str) -> bool:
     return True
 
 
-def _check_databases(directory: Path, read_since: float, copied_since: float) -> Iterator[str]:
-    """Yield a warning if restic has read the files of a running database that has no new consistent copy."""
-    is_in_use = not _task_file_path(volume_copies.UNUSED_FILE).exists()
-    databases = find_databases(directory, lambda status: status.st_ctime >= read_since, is_in_use=is_in_use)
-    if live := [each for each in databases if each.is_live and not each.has_copy_since(copied_since)]:
-        yield format_inconsistency(describe_databases(live, directory))
-
-
-def _check_and_prune_repository(
-    repository: ResticRepository,
-    listing: _SnapshotListing,
-    written: Snapshot,
-    saved_volume: SavedVolume,
-    keep: Sequence[str],
-    now: float,
-) -> Iterator[str]:
-    """Check the repository if that is due, delete old snapshots, and yield warnings; raises DataLoss.
-
-    Deleted backups are also removed from ``listing``.
-    """
-    is_damaged = repository.is_damaged(listing)
-    has_history = len(listing.backups) > 1
-    is_checked = False
-    if is_damaged or (
-        has_history and _iso_year_and_week(repository.read_last_integrity_check().at) != _iso_year_and_week(now)
-    ):
-        try:
-            repository.check_integrity(now, read_all=is_damaged)
-            is_checked = True
-        except (FailedPrecondition, Unavailable) as error:
-            if is_damaged:
-                raise DataLoss(
-                    f"the backup repository was found damaged, and cannot be checked again: {error}"
-                ) from None
-            yield f"the integrity check did not finish: {error}"
-    if listing.is_partial:
-        # Delete no snapshots if restic couldn't load them all. A snapshot that didn't load may be the marker that
-        # records a backup as complete, and without its marker that backup would be deleted as incomplete.
-        yield "old snapshots were not deleted: restic cannot load every snapshot"
-        return
-    try:
-        repository.delete_snapshots(listing.leftovers)
-        series = [each for each in listing.backups if each.series == written.series]
-        expired = list_expired_snapshots(series, written, keep, repository.own_tag)
-        is_frequent = sum(each.created_at > now - 3600 for each in series) > 2
-        batch = _CLUSTER_EXPIRED_MIN if repository.is_cluster else _EXPIRED_SHARE * len(series)
-        if expired and (is_checked or not is_frequent or len(expired) >= batch):
-            try:
-                repository.delete_snapshots(expired)
-            finally:
-                listing.backups[:] = repository.list_all_snapshots("--no-lock").backups
-                _write_backup_result(listing.backups, saved_volume)
-        if keep and repository.is_cluster and (is_checked or not written.lineage.number % _CLUSTER_PRUNE_INTERVAL):
-            repository.run("prune", "-q", f"--max-repack-size={_CLUSTER_MAINTENANCE_SIZE}")
-        elif keep and is_checked:
-            repository.run("prune", "-q")
-    except (FailedPrecondition, Unavailable) as error:
-        yield f"old snapshots were not deleted: {error}"
-
-
 def _find_snapshot_by_id_prefix(snapshots: Sequence[Snapshot], prefix: str) -> Snapshot | None:
     return next((each for each in snapshots if (each.original or each.id).startswith(prefix)), None)
-
-
-def _write_backup_result(backups: Sequence[Snapshot], saved_volume: SavedVolume) -> None:
-    """Record the repository's backups for the agent."""
-    saved = [
-        saved_volume if each.id.startswith(saved_volume.id) else SavedVolume(id=each.id[:8], at=each.created_at)
-        for each in backups
-    ]
-    if saved_volume not in saved:
-        raise DataLoss(f"the backup repository does not have snapshot {saved_volume.id}, which restic has just stored")
-    saved.sort(key=lambda each: each == saved_volume)  # The last one is the result, even if another branch is newer.
-    write_atomic(Path(os.environ[volume_copies.RESULT]), msgspec.json.encode(saved[-records.REPORTED_BACKUPS_MAX :]))
-
-
-@contextmanager
-def _report_errors_to_agent() -> Iterator[None]:
-    """Pass the cause of a failure to the agent, which reports it as the task's error."""
-    try:
-        yield
-    except (SwarmError, OSError) as error:
-        write_task_message(str(error))
-        raise
-
-
-def write_task_message(message: str) -> None:
-    """Pass the cause of a failure, or the warnings after a success, to the agent."""
-    with suppress(OSError):  # The write can fail if the node's disk is full. The message is also in the task's log.
-        _task_file_path(volume_copies.MESSAGE_FILE).write_text(message, errors="replace")
-
-
-def _task_file_path(name: str) -> Path:
-    return Path(os.environ[volume_copies.RESULT]).with_name(name)
-
-
-def _iso_year_and_week(at: float) -> tuple[int, int]:
-    return datetime.fromtimestamp(at, UTC).isocalendar()[:2]

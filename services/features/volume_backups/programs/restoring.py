@@ -37,11 +37,9 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
     build_snapshot_selector,
 )
 from swarmbus.features.volume_backups.programs import database_files
-from swarmbus.features.volume_backups.programs.restic import (
-    ResticRepository,
-    write_task_message,
-)
+from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.features.volume_backups.programs.restic_process import parse_json_line
+from swarmbus.features.volume_backups.programs.uploading import write_task_message
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PREFERS_DUMP, RESTORED_PATHS
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition, NotFound
