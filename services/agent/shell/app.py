@@ -98,6 +98,7 @@ class AgentApp(DeferredReadinessMixin):
         self._downtime = DowntimeRecorder(settings.state_dir / "worker", runtime.clock, self._records)
         self._volumes = self._create_volume_mounter(volume_drivers or VolumeDriverRegistry(settings.volume_drivers))
         self._local_volumes = LocalVolumeTracker(
+            cancel_copies=lambda key: self.tasks.cancel_background_copies(key),  # noqa: PLW0108 - self.tasks is created later
             clock=runtime.clock,
             owner=self._owner,
             worker_dir=settings.state_dir / "worker",

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import mkdtemp
@@ -68,10 +68,11 @@ class LocalVolumeTracker:
         worker_dir: Path,
         engines: Callable[[], Mapping[str, SupportsVolumes]],
         mounted: Callable[[], Collection[VolumeKey]],
+        cancel_copies: Callable[[VolumeKey], Awaitable[None]],
     ) -> None:
         """``engines`` returns the node's engines that manage volumes.
 
-        ``mounted`` returns the volumes of unfinished tasks.
+        ``mounted`` returns the volumes of unfinished tasks, except those that ``cancel_copies`` stops.
         """
         self._clock = clock
         self._owner = owner
@@ -80,6 +81,7 @@ class LocalVolumeTracker:
         self._former_ids = read_former_node_ids(worker_dir)
         self._engines = engines
         self._mounted = mounted
+        self._cancel_copies = cancel_copies
         self._log = Log("volumes")
         self._inventory = LocalVolumeInventory()
         self._saved_notes: tuple[LocalVolumeRecord, ...] = ()
@@ -343,6 +345,8 @@ class LocalVolumeTracker:
         self._log.info("removing volume", volume=volume.name, engine=volume.engine)
         await self._scan_now(volume.engine)
         try:
+            if not self._inventory.find_removal_blocker(volume, self._mounted()):
+                await self._cancel_copies(get_volume_key(volume))
             reason = self._inventory.find_removal_blocker(volume, self._mounted())
             if not reason:
                 await self._remove_from_engine_or_disk(volume)

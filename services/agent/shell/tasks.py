@@ -70,7 +70,7 @@ from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
@@ -254,13 +254,21 @@ class TaskRunner:
         }
 
     def get_local_volumes_in_use(self) -> set[VolumeKey]:
-        """Return the local volumes of unfinished tasks."""
+        """Return the local volumes of unfinished tasks, other than background copies."""
         return {
             key
             for entry in self.entries.values()
-            if not entry.machine.status.state.terminal
+            if not entry.machine.status.state.terminal and not is_background_copy(entry.spec.task)
             for key in mounted_volumes(entry.task, entry.spec, self._node)
         }
+
+    async def cancel_background_copies(self, key: VolumeKey) -> None:
+        """Stop the background copies of a volume that is about to be removed."""
+        for entry in list(self.entries.values()):
+            is_copying = is_background_copy(entry.spec.task) and not entry.machine.status.state.terminal
+            is_affected = is_copying and key in mounted_volumes(entry.task, entry.spec, self._node)
+            if is_affected and isinstance(entry.controller, VolumeCopyController):
+                await entry.controller.cancel()
 
     def overlay_join_requests(self) -> dict[TaskId, JoinNetworks]:
         """Return the overlay join requests of the tasks that are between PREPARING and RUNNING."""
@@ -605,7 +613,9 @@ class TaskRunner:
             if self._firewall.is_enabled and bundle.ports and isinstance(entry.controller, api.SupportsFirewall):
                 entry.firewall_source = entry.controller
             if copy is not None:
-                entry.controller = VolumeCopyController(entry.controller, bundle, copy, self._copies)
+                entry.controller = VolumeCopyController(
+                    entry.controller, bundle, copy, self._copies, is_background=is_background_copy(entry.spec.task)
+                )
             if isinstance(entry.controller, api.SupportsProgress):
                 entry.controller.on_progress(lambda message: self._dispatch_task_event(entry, Progress(message)))
         return entry.controller

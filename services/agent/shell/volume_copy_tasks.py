@@ -5,7 +5,8 @@ controller. A backup can define two hooks, which are shell commands that run ins
 ``before`` hook runs before the copy starts, and the ``after`` hook runs when the copy exits.
 
 Invariant: once the ``before`` hook has started, the ``after`` hook runs, even if the copy fails or the agent or node
-restarts. A marker file in ``worker/copies`` records that the ``after`` hook is due until it has run.
+restarts. A marker file in ``worker/copies`` records that the ``after`` hook is due until it has run. A background
+copy (``is_background_copy``) that is being stopped doesn't wait for a task in which to run the hook.
 
 A backup with the ``stop`` option requires that the volume's writers are stopped, and the dispatcher stops them when the
 backup task reaches STARTING. The backup repository is therefore tested earlier, in ``prepare``, so that an unreachable
@@ -123,7 +124,13 @@ class VolumeCopyController:
     """Controls a task that copies a volume."""
 
     def __init__(
-        self, inner: api.Controller, bundle: TaskBundle, copied: VolumeCopy, copies: VolumeCopyContext
+        self,
+        inner: api.Controller,
+        bundle: TaskBundle,
+        copied: VolumeCopy,
+        copies: VolumeCopyContext,
+        *,
+        is_background: bool = False,
     ) -> None:
         self._id = bundle.id
         self._bundle = bundle
@@ -136,6 +143,15 @@ class VolumeCopyController:
         self._on_progress: Callable[[str], None] = lambda _: None
         self._conflict = ""
         """The error about a foreign container that started to use the volume during the copy."""
+        self._is_background = is_background
+        self._is_canceled = False
+        self._is_stopping = False
+
+    async def cancel(self) -> None:
+        """Stop reading a volume that is about to be removed, so that no snapshot has only a part of its files."""
+        self._is_canceled = True
+        with suppress(api.TaskGone):
+            await self._inner.terminate()
 
     async def update(self, bundle: TaskBundle) -> None:
         self._bundle = bundle
@@ -201,17 +217,19 @@ class VolumeCopyController:
             source_dir = await self._copies.volume_path(self._copy)
             needs_user = self._copy.before or (self._copy.is_backup and not self._copy.stop)
             is_unused = needs_user and await self._copies.find_user(self._copy) is None
-            if self._copy.before and not self._after_marker.exists() and is_unused:
+            # A background copy also covers stopped services and removed stacks, whose files are at rest.
+            has_hooks = not (self._is_background and is_unused)
+            if has_hooks and self._copy.before and not self._after_marker.exists() and is_unused:
                 # Fail immediately, without waiting to run the `after` hook. The `before` hook hasn't run, so there is
                 # nothing to undo.
                 raise api.Failed(
                     f"before: no running task uses volume {self._copy.name}, so the backup hook cannot run"
                 ) from None
-            if self._copy.after:
+            if has_hooks and self._copy.after:
                 write_atomic(self._after_marker, b"")
             if is_unused:
                 self._copies.get_task_file_path(self._id, volume_copies.UNUSED_FILE).touch()
-            if self._copy.before:
+            if has_hooks and self._copy.before:
                 self._copies.get_task_file_path(self._id, volume_copies.HOOK_STARTED_FILE).touch()
                 try:
                     output = await self._run_hook("before", self._copy.before)
@@ -223,6 +241,8 @@ class VolumeCopyController:
             if self._copy.stop and not self._copy.moves_to:
                 source_dir = await self._clone_directory(source_dir)
             await self._inner.update(self._copies.with_copy_environment(self._bundle, source_dir))
+        if self._is_canceled:
+            raise api.Failed(f"volume {self._copy.name} is being removed")
         return await self._inner.start()
 
     async def _clone_directory(self, source_dir: Path) -> Path:
@@ -296,6 +316,7 @@ class VolumeCopyController:
         self._copies.on_read()
 
     async def shutdown(self, grace_s: float) -> None:
+        self._is_stopping = True
         await self._inner.shutdown(grace_s)
         await self._run_after_hook()
         if isinstance(classify_system_task(self._bundle.spec.task), RestoreTask) and not self._read_backup_results():
@@ -308,6 +329,7 @@ class VolumeCopyController:
         await self._run_after_hook()
 
     async def remove(self) -> None:
+        self._is_stopping = True
         if self._after_marker.exists():
             await self._inner.terminate()
             await self._run_after_hook()
@@ -394,7 +416,9 @@ class VolumeCopyController:
                     except api.Failed as error:
                         problem = str(error)
                         failures += isinstance(error, _HookFailed)
-                        if failures == AFTER_FAILURES_MAX:
+                        # After a drain, no task returns to the node, so waiting for one would only delay the drain.
+                        is_futile = self._is_background and self._is_stopping and not isinstance(error, _HookFailed)
+                        if failures == AFTER_FAILURES_MAX or is_futile:
                             break
                         await back_off.wait()
                     else:

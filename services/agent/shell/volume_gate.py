@@ -42,6 +42,7 @@ class VolumeGate:
             return
         if not entry.write_targets:
             await self._check_volumes_exist(entry, controller)
+            self._check_other_hooks(entry)
             return
         entry.is_held_back = entry.is_held_back or not entry.was_released
         self._check_own_tasks(entry)
@@ -59,6 +60,21 @@ class VolumeGate:
         await self._check_volumes_exist(entry, controller)
         self._check_own_tasks(entry)  # A backup may have started while the host was inspected.
         entry.is_held_back, entry.was_released = False, True
+
+    def _check_other_hooks(self, entry: ManagedTask) -> None:
+        """Raise Blocked while another backup of a task's volume is between its hooks, if the task has hooks too.
+
+        Otherwise, the ``after`` hook of one would delete the dump or end the pause that the other still needs.
+        """
+        if (key := _find_hook_volume(entry)) is None or entry.was_released:
+            return
+        for other in self._entries.values():
+            state = other.machine.status.state
+            has_started = other.was_released or other.was_running or state is TaskState.RUNNING
+            if other is not entry and has_started and not state.terminal and _find_hook_volume(other) == key:
+                reason = f"blocked until task {other.task.id} has finished another backup of volume {key.name}"
+                raise Blocked(reason, retry_after_s=POLL_INTERVAL_S)
+        entry.was_released = True
 
     async def check_before_prepare(self, entry: ManagedTask) -> None:
         """Verify that a task's required volumes exist, and let it create the others. Raises Temporary or Rejected."""
@@ -138,6 +154,13 @@ class VolumeGate:
         if entry.spec.task.copies is not None:
             return not self._copies.has_finished_reading_volume(entry.task.id)
         return not entry.is_held_back
+
+
+def _find_hook_volume(entry: ManagedTask) -> VolumeKey | None:
+    copy = entry.spec.task.copies
+    if copy is None or not copy.is_backup or not (copy.before or copy.after):
+        return None
+    return VolumeKey(engine=copy.engine, name=copy.name)
 
 
 async def _has_started(controller: Controller) -> bool:

@@ -87,6 +87,7 @@ async def track(worker_dir: Path, **location):
     engine = Mock(volumes=AsyncMock(return_value=listing))
     async with TaskOwner("test") as owner:
         yield LocalVolumeTracker(
+            cancel_copies=AsyncMock(),
             clock=Mock(wall=time.time),
             owner=owner,
             worker_dir=worker_dir,
