@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import aclosing
 
 from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json_value
@@ -16,8 +16,10 @@ from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Object, Service, Task
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import format_actor
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.state.tables import Table, get_unique_name
 from swarmbus.spec.error_collector import ErrorCollector
@@ -49,13 +51,24 @@ async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
     reading.raise_if_errors()
     context.output.on_interrupt = "stopped following events"
     changes = context.client.watch(
-        tables=tables, services=flags.service, version=version, since=since, follow=not flags.no_follow
+        tables=tables,
+        services=flags.service,
+        version=version,
+        since=since,
+        follow=not flags.no_follow,
+        with_old=not flags.json,
     )
-    nodes, services = ({}, {}) if flags.json else await _fetch_node_and_service_names(context)
+    known = () if flags.json else await context.client.services.list(stale=True)
+    nodes, services = {} if flags.json else await context.fetch_node_names(), {each.id: each.name for each in known}
+    background = {each.id for each in known if is_background_copy(each.spec.task)}
     for_script = not context.output.out.isatty()
     async with context.until_output_closed(), aclosing(changes):
         async for change in changes:
             _update_name_lookups(change.object, nodes, services)
+            if isinstance(change.object, Service) and is_background_copy(change.object.spec.task):
+                background.add(change.object.id)
+            if not (flags.json or flags.service) and is_routine_run(change, background):
+                continue
             context.output.print_message(
                 serialize_json_for_stdout(to_json_value(change))
                 if flags.json
@@ -66,9 +79,15 @@ async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
                 break
 
 
-async def _fetch_node_and_service_names(context: Context) -> tuple[dict[NodeId, str], dict[ServiceId, str]]:
-    services = await context.client.services.list(stale=True)
-    return await context.fetch_node_names(), {service.id: service.name for service in services}
+def is_routine_run(change: ObjectChange, background: Container[ServiceId]) -> bool:
+    """Return whether a change is only the progress of one of these jobs, which run as often as every minute."""
+    match change.object:
+        case Task() as task:
+            return task.service_id in background and task.status.state not in {TaskState.FAILED, TaskState.REJECTED}
+        case Service() as job:
+            return job.id in background and isinstance(change.old, Service) and change.old.spec == job.spec
+        case _:
+            return False
 
 
 def _update_name_lookups(changed: Object, nodes: dict[NodeId, str], services: dict[ServiceId, str]) -> None:

@@ -97,25 +97,34 @@ UNREACHABLE_EXIT_CODE: Final = 5
 """Exit code of a backup that couldn't open its repository or lost the connection to it."""
 RESTORE_TEST_LABEL: Final = "swarmbus.drilled"
 """Label on a backup job with the time and result of its last restore test."""
+CLUSTER_DESTINATION: Final = "cluster"
+"""The value of ``--to`` and ``--from`` that selects the cluster's backups, whose location only admins may see."""
 OVERRIDES_LABEL: Final = "swarmbus.backup-overrides"
 """Label on a cluster job that lists the settings that an admin has chosen, which the leader doesn't reset."""
 REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
 
 
-def format_consistency_remedy(volume: str) -> Remedy:
+def select_job(flag: str, *, is_cluster: bool) -> tuple[str, ...]:
+    """Return the arguments that make a command use a cluster job, even if the volume also has a user's job."""
+    return (flag, CLUSTER_DESTINATION) if is_cluster else ()
+
+
+def format_consistency_remedy(volume: str, *, is_cluster: bool = False) -> Remedy:
+    to = select_job("--to", is_cluster=is_cluster)
     return suggest(
         "run ",
-        swarmctl("volume backup", volume, "--stop", "--before", "", "--after", ""),
-        ", and set the same in x-backup if a stack file has the job. To avoid the downtime, use a hook from "
-        "docs/guides/backup-restore.md instead",
+        swarmctl("volume backup", volume, *to, "--stop", "--before", "", "--after", ""),
+        ", which then runs nightly" if is_cluster else ", and set the same in x-backup if a stack file has the job",
+        ". To avoid the downtime, use a hook from docs/guides/backup-restore.md instead",
     )
 
 
-def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "") -> Remedy:
+def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "", *, is_cluster: bool = False) -> Remedy:
     """Return the remedy for another open branch, whose head is ``snapshot_id``."""
     name, database = volume.rpartition("/")[2], repository.removesuffix(DATABASE_REPOSITORY_SUFFIX)
-    restore = swarmctl("volume restore", volume, "--at", snapshot_id, "--as", f"{name}-{snapshot_id}")
+    source = select_job("--from", is_cluster=is_cluster)
+    restore = swarmctl("volume restore", volume, *source, "--at", snapshot_id, "--as", f"{name}-{snapshot_id}")
     if repository not in {name, database}:
         restore = swarmctl("db restore", database, "--instance", f"{name}@{snapshot_id}", "--as", f"{database}-new")
     return suggest(
@@ -123,6 +132,6 @@ def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "") ->
         "To get the other data, run ",
         restore,
         ". To continue with the current data, run ",
-        swarmctl("volume backup", volume, "--keep-current"),
+        swarmctl("volume backup", volume, *select_job("--to", is_cluster=is_cluster), "--keep-current"),
         ", which does not delete the other branch",
     )

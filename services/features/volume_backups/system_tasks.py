@@ -14,6 +14,8 @@ TESTED_VOLUME: Final = "SWARMBUS_RESTORE_TEST"
 """Environment variable of a restore test's job: the name of the volume whose backup is tested."""
 REPLACED_NODE: Final = "SWARMBUS_RESTORE_REPLACES"
 """Environment variable of a restore job: the ID of the node whose pinned copy it replaces, which can be empty."""
+OWNING_SLOT: Final = "SWARMBUS_RESTORE_SLOT"
+"""Environment variable of a restore job: the ``LocalVolume.slot`` of a volume that has no pin to take it from."""
 
 
 class Backup(VolumeTask, frozen=True, kw_only=True):

@@ -21,7 +21,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, WARN
 from swarmbus.kit.model.status.issues import Issue, summarize_issues
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_background_copy
 from swarmbus.kit.model.task_declarations import VolumeTask
 from swarmbus.kit.model.workloads.app_variables import parse_record_revision
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, find_system_volume, is_system_volume
@@ -137,7 +137,7 @@ def _local_volume_to_json(
         if volume.kept
         else None
     )
-    job = next((each for each in jobs if _is_backup_job_for_volume(each, key)), None) if volume.kept else None
+    job = _find_backup_job(jobs, key, entry.saved_at) if volume.kept else None
     backup = None if job is None else _build_backup_status(job, service_rows.get(job.id), entry.backup_state)
     own = [each for each in issues if (job and each.object_id == job.id) or (problem and _is_issue_for(each, problem))]
     health, why = summarize_issues(own) if own else (DONE if backup is None else GOOD, "")
@@ -165,6 +165,17 @@ def _is_issue_for(issue: Issue, problem: VolumeProblem) -> bool:
 def is_problem_about_volume(problem: VolumeProblem, name: str, node: str) -> bool:
     """Return whether a problem concerns this volume. One problem can concern several volumes on any nodes."""
     return name in problem.volume.split(", ") and problem.node in {node, ""}
+
+
+def _find_backup_job(jobs: Iterable[Service], key: VolumeKey, saved_at: float) -> Service | None:
+    """Return the job that a volume's entry describes: the user's if it has that last backup, or else the leader's."""
+    found = [each for each in jobs if _is_backup_job_for_volume(each, key)]
+    found.sort(key=lambda each: is_background_copy(each.spec.task))
+    for job in found:
+        saved = job.job_status.saved if job.job_status else ()
+        if job is found[-1] or not saved_at or (saved and saved[-1].at == saved_at):
+            return job
+    return None
 
 
 def _is_backup_job_for_volume(job: Service, key: VolumeKey) -> bool:

@@ -61,6 +61,7 @@ from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.status.remedy import Placeholder, get_remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
@@ -68,6 +69,8 @@ from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 
 
 def find_service_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
+    if is_background_copy(service.spec.task):
+        return  # All of these jobs share a destination and an image, so their feature reports them together.
     view, about, checks = context.view, f"service {service.name}", get_system_task_health(service)
     yield from checks.find_issues(context, service)
     if not belongs_to_command(service):

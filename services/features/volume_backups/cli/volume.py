@@ -17,7 +17,11 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.local_volumes import format_size_or_dash
 from swarmbus.features.volume_backups.cli import job_commands
 from swarmbus.features.volume_backups.core.snapshot_selection import AT_HELP
-from swarmbus.features.volume_backups.records import format_branch_remedy, format_consistency_remedy
+from swarmbus.features.volume_backups.records import (
+    CLUSTER_DESTINATION,
+    format_branch_remedy,
+    format_consistency_remedy,
+)
 from swarmbus.features.volume_backups.spec.destinations import HINT
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
@@ -25,13 +29,16 @@ from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import JobStatus
 from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot, reports_inconsistency
+from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.spec.error_collector import ErrorCollector
+
+_CLUSTER_HINT = f"'{CLUSTER_DESTINATION}' is the destination of `swarmctl backup enable`"
 
 
 def _add_backup_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
-    parser.add_argument("--to", metavar="LOCATION", help=f"backup destination: {HINT}")
+    parser.add_argument("--to", metavar="LOCATION", help=f"backup destination: {HINT}; {_CLUSTER_HINT}")
     parser.add_argument(
         "--schedule",
         metavar="CRON",
@@ -107,12 +114,13 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
         return
     sizes = f"{format_size(saved.size_bytes)}, of which {format_size(saved.stored_bytes)} are new"
     context.output.print_line(f"{flags.volume}: backed up, {sizes} (snapshot {saved.id})")
+    is_cluster = is_background_copy(result.job.spec.task)
     if result.warning:
         context.output.print_to_stderr(f"warning: {result.warning}")
     if reports_inconsistency(result.warning):
-        context.output.print_to_stderr(f"  hint: {format_consistency_remedy(flags.volume)}")
+        context.output.print_to_stderr(f"  hint: {format_consistency_remedy(flags.volume, is_cluster=is_cluster)}")
     if other := parse_conflicting_snapshot(result.warning):
-        context.output.print_to_stderr(f"  hint: {format_branch_remedy(flags.volume, other)}")
+        context.output.print_to_stderr(f"  hint: {format_branch_remedy(flags.volume, other, is_cluster=is_cluster)}")
     if isinstance(mode, ReplicatedJob) and mode.schedule is None:
         context.output.print_to_stderr("this was a one-time backup: use --schedule '0 3 * * *' to back up every night")
 
@@ -123,15 +131,22 @@ async def _print_backup_key(context: Context, _: argparse.Namespace) -> None:
     context.output.print_line(await read_encryption_key(context))
 
 
+def _add_job_flag(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--from", dest="place", metavar="LOCATION", help=f"use the job with this destination; {_CLUSTER_HINT}"
+    )
+
+
 def _add_list_backups_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
+    _add_job_flag(parser)
     add_list_output_flags(parser)
 
 
 async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.workflows.backup import find_backup_problem, get_backup_job  # noqa: PLC0415 - slow to import
 
-    service = await get_backup_job(context, flags.volume)
+    service = await get_backup_job(context, flags.volume, flags.place)
     saved = (service.job_status or JobStatus()).saved[::-1]
     if problem := await find_backup_problem(context, service):
         context.output.print_to_stderr(f"warning: {problem.what}; {problem.remedy}")
@@ -163,7 +178,7 @@ def _add_restore_arguments(parser: CommandParser) -> None:
         "--from",
         dest="place",
         metavar="LOCATION",
-        help=f"restore from the backups of another cluster or a removed backup job; {HINT}",
+        help=f"restore from the backups of another cluster or a removed backup job; {HINT}; {_CLUSTER_HINT}",
     )
     add_repeatable_flag(
         parser,
@@ -219,6 +234,7 @@ def _add_test_restore_arguments(parser: CommandParser) -> None:
         "--check", metavar="COMMAND", help="run this command in the task; the test passes if it exits with code 0"
     )
     parser.add_argument("--at", metavar="TIME", help=AT_HELP)
+    _add_job_flag(parser)
     parser.add_argument("--service", metavar="SERVICE", help="service to start, if several mount the volume")
     parser.add_argument(
         "--timeout",
@@ -241,6 +257,7 @@ async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> N
         check=flags.check,
         timeout_s=parsing.parse_duration_s(flags.timeout, "--timeout"),
         read_all=flags.read_all,
+        source=flags.place,
     )
     context.output.print_line(summary)
 

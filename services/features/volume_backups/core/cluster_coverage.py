@@ -24,6 +24,7 @@ from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_UNREACHABLE
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import get_remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -59,7 +60,9 @@ def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str,
     if problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_UNREACHABLE}:
         is_unreachable = problem.backup_state == BACKUP_UNREACHABLE
         return replace(item, problem=problem.what, remedy=get_remedy(problem), is_unreachable=is_unreachable)
-    if 0 < find_missed_backup_time(view, job, now) < now - STALE_GRACE_S:
+    # The first upload of a large volume takes hours. A stalled upload fails.
+    is_uploading = any(each.status.state is TaskState.RUNNING for each in view.tasks_of_service(job.id).values())
+    if (item.as_of or not is_uploading) and 0 < find_missed_backup_time(view, job, now) < now - STALE_GRACE_S:
         last = f"the last one is from {format_timestamp(item.as_of)}" if item.as_of else "none exists yet"
         remedy = suggest("to see the reason, run ", swarmctl("why", job.name))
         return replace(item, problem=f"the backup of {name} is overdue: {last}", remedy=remedy)

@@ -33,7 +33,7 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, is_task_active
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
-from swarmbus.features.volume_backups.system_tasks import Restore
+from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, Restore
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
@@ -105,7 +105,8 @@ class VolumeRestoreLoop(FilteredServiceLoop):
             if pinned is not None and is_on_former_node(view, pinned) and self._pinning.is_report_expected(view, now):
                 return  # The node that has just joined may have the volume.
             restored = get_or_build_copy(view, done.node_id, restore.volume)
-            restored = replace(restored, kept=True, slot=pinned.slot if pinned else 0, missing=False, moved_to=None)
+            slot = pinned.slot if pinned else _read_owning_slot(job)
+            restored = replace(restored, kept=True, slot=slot, missing=False, moved_to=None)
             lost = () if pinned is None or pinned.id == restored.id else (replace(pinned, kept=False, slot=0),)
             yield AtomicWriteStep(key=job.id, puts=(*lost, restored, _mark_applied(job, now)))
 
@@ -130,6 +131,11 @@ class VolumeRestoreLoop(FilteredServiceLoop):
             new = (each for each in copies if not each.kept and _is_newer(each, job))
             copies = [each for each in new if not any(find_tasks_using_volume(view, each.node_id, key))]
         return find_available_copy(copies, view.nodes) is not None
+
+
+def _read_owning_slot(job: Service) -> int:
+    text = dict(each.partition("=")[::2] for each in job.spec.task.container.env).get(OWNING_SLOT, "")
+    return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
 def _is_newer(copy: LocalVolume, job: Service) -> bool:

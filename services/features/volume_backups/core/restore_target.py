@@ -1,4 +1,4 @@
-"""Decides whether a restore may replace a volume, and on which node the restore runs. Does no I/O.
+"""Decides which job's backups a restore uses, whether it may replace a volume, and on which node it runs.
 
 Invariant: a restore never replaces data that tasks can still use, and an outdated copy of the volume never prevents a
 restore.
@@ -6,13 +6,14 @@ restore.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages.volumes import LocalVolumeEntry
+from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import LocalVolume, Node
+from swarmbus.kit.model.objects import LocalVolume, Node, Service
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,
@@ -33,6 +34,19 @@ class RestoreTarget(NamedTuple):
     constraints: tuple[str, ...]
     old_copy: LocalVolume | None = None
     """An outdated copy of the volume on the chosen node, which the restore renames."""
+
+
+def choose_backup_job(jobs: Sequence[Service], get_state: Callable[[Service], str]) -> Service:
+    """Return the job that represents a volume's backups: the user's, unless the cluster's backups are more usable.
+
+    ``get_state`` returns the ``backup_state`` of a job's problem.
+    """
+
+    def rank(job: Service) -> tuple[bool, ...]:
+        state, has_snapshots = get_state(job), bool(job.job_status and job.job_status.saved)
+        return state == BACKUP_LOST, not has_snapshots, state in BACKUPS_UNUSABLE, is_cluster_job(job.spec)
+
+    return jobs[0] if len(jobs) == 1 else min(jobs, key=rank)
 
 
 def check_volume_replaceable(copies: Sequence[LocalVolumeEntry], nodes: Nodes) -> None:

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.local_volumes.protection import Recovery
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository
+from swarmbus.features.volume_backups.core.restore_target import choose_backup_job
 from swarmbus.features.volume_backups.core.stores import (
     Outage,
     backup_uses_store,
@@ -34,6 +35,7 @@ from swarmbus.features.volume_backups.records import (
     UNREACHABLE_EXIT_CODE,
     format_branch_remedy,
     format_consistency_remedy,
+    select_job,
 )
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition, NotFound
@@ -49,6 +51,7 @@ from swarmbus.kit.messages.volumes import (
     LocalVolumeEntry,
     VolumeProblem,
 )
+from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
@@ -71,7 +74,19 @@ _CONCLUSIVE = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTE
 
 
 def backup_jobs_by_volume(view: StoreView) -> dict[VolumeKey, tuple[Service, Backup]]:
-    return {backup.volume: (job, backup) for job, backup in iter_backup_jobs(view)}
+    """Return the job that a restore of each volume would use."""
+    jobs: dict[VolumeKey, list[Service]] = {}
+    backups: dict[ServiceId, Backup] = {}
+    for job, backup in iter_backup_jobs(view):
+        jobs.setdefault(backup.volume, []).append(job)
+        backups[job.id] = backup
+
+    def get_state(job: Service) -> str:
+        problem = find_worst_backup_problem(view, job, backups[job.id])
+        return "" if problem is None else problem.backup_state
+
+    chosen = {key: choose_backup_job(each, get_state) for key, each in jobs.items()}
+    return {key: (job, backups[job.id]) for key, job in chosen.items()}
 
 
 def add_backup_statuses(view: StoreView, entries: Iterable[LocalVolumeEntry]) -> tuple[LocalVolumeEntry, ...]:
@@ -93,18 +108,18 @@ def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service, b
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if entry.backup_state == BACKUP_INCONSISTENT and not parse_restore_test_failure(restore_test):
         restore_test = ""  # The test passed on another snapshot, or in a release that didn't check for live files.
-    return replace(entry, saved_at=latest_backup_time(job), restore_test=restore_test)
+    return replace(entry, saved_at=get_backed_up_time(view, job), restore_test=restore_test)
 
 
 def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
     """Yield backup problems: volumes without a backup, failed backups, and failed restore tests."""
-    jobs = backup_jobs_by_volume(view)
+    covered = {backup.volume for _, backup in iter_backup_jobs(view)}
     data = [each for each in list_local_volumes(view, Filters()) if each.volume.kept and each.used_by]
     system = {find_system_volume(service.spec) for service in view.services.values()}
     unprotected = [
         each
         for each in data
-        if get_volume_key(each.volume.held) not in jobs and not is_system_volume(each.volume, system)
+        if get_volume_key(each.volume.held) not in covered and not is_system_volume(each.volume, system)
     ]
     if unprotected:
         names = [f"{each.volume.name} ({', '.join(each.used_by)})" for each in unprotected[:LISTED_MAX]]
@@ -120,7 +135,7 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
                 "; if the volume is a cache, set volume-pin=no on its mount",
             ).fields,
         )
-    for job, backup in jobs.values():
+    for job, backup in iter_backup_jobs(view):
         problem = find_worst_backup_problem(view, job, backup)
         if problem is not None:
             yield problem
@@ -132,6 +147,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     A failed attempt counts as a problem until a later attempt succeeds.
     """
     name, ref = backup.volume.name, format_volume_reference(view, backup.volume)
+    is_cluster = is_cluster_job(job.spec)
 
     def build_problem(state: str, description: str, remedy: Remedy, since: float = 0.0) -> VolumeProblem:
         return VolumeProblem(
@@ -158,7 +174,9 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         return build_problem(BACKUP_UNREACHABLE, description, outage.remedy, outage.since)
     attempts = _list_backup_attempts(view, job)
     failures = list(takewhile(lambda task: task.status.state is not TaskState.COMPLETE, attempts))
-    rerun = suggest("fix the cause, then run ", swarmctl("volume backup", ref))
+    rerun = suggest(
+        "fix the cause, then run ", swarmctl("volume backup", ref, *select_job("--to", is_cluster=is_cluster))
+    )
     if failures:
         last = failures[0].status
         # Report the backup store as unreachable only if it hasn't started since the backup failed to reach it.
@@ -172,22 +190,28 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         description = f"the last backup of {name} succeeded, but {uploaded.error}"
         state = BACKUP_INCONSISTENT if reports_inconsistency(uploaded.error) else BACKUP_WARNING
         return build_problem(
-            state, description, format_branch_remedy(ref, other, backup.repository), uploaded.applied_at
+            state,
+            description,
+            format_branch_remedy(ref, other, backup.repository, is_cluster=is_cluster),
+            uploaded.applied_at,
         )
     if attempts and reports_inconsistency(attempts[0].status.error):
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         since = attempts[0].status.applied_at
-        return build_problem(BACKUP_INCONSISTENT, description, format_consistency_remedy(ref), since)
+        return build_problem(
+            BACKUP_INCONSISTENT, description, format_consistency_remedy(ref, is_cluster=is_cluster), since
+        )
     if engine := _find_dumped_database(view, job, backup):
         description = (
             f"the backups of {name} are not consistent: they have the files of a running {engine} database, which can "
             "be corrupt after a restore, and a restore doesn't load the dump"
         )
-        return build_problem(BACKUP_INCONSISTENT, description, format_consistency_remedy(ref))
+        return build_problem(BACKUP_INCONSISTENT, description, format_consistency_remedy(ref, is_cluster=is_cluster))
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if failure := parse_restore_test_failure(restore_test):
         description = f"the last restore test of {name} failed, {failure}"
-        return build_problem(BACKUP_UNVERIFIED, description, swarmctl("volume test-restore", ref))
+        retest = swarmctl("volume test-restore", ref, *select_job("--from", is_cluster=is_cluster))
+        return build_problem(BACKUP_UNVERIFIED, description, retest)
     if attempts and attempts[0].status.error:
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         return build_problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)

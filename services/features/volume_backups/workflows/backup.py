@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.features.volume_backups.core.restore_target import choose_backup_job
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
 from swarmbus.features.volume_backups.spec.destinations import parse_destination, parse_retention
 from swarmbus.features.volume_backups.spec.options import (
     NO_TASK_FOR_COMMAND,
@@ -15,24 +17,26 @@ from swarmbus.features.volume_backups.spec.options import (
     parse_restic_variable_name,
     parse_time_zone,
 )
-from swarmbus.features.volume_backups.system_tasks import is_same_repository
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
+from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination, update_cluster_job
 from swarmbus.features.volume_backups.workflows.jobs import (
     create_or_update_backup_job,
     find_backup_job,
     list_backup_jobs,
+    with_forced_upload,
     with_keep_current,
 )
+from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, NotFound
-from swarmbus.kit.messages.volumes import VolumeProblem
+from swarmbus.kit.messages.volumes import BACKUP_LOST, VolumeProblem
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress
-from swarmbus.kit.model.storage.local_volumes import get_volume_reference_names
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow, fetch_cluster_time
 from swarmbus.operations.local_volumes import get_pinned_volume_key
-from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.task_replacements import explain_failed_start, list_serving_tasks, wait_until_replaced
 from swarmbus.spec.error_collector import ErrorCollector
 
@@ -87,7 +91,9 @@ def parse_backup_options(
     """Validate backup options, and return them with their parsed values. Errors are collected in ``reading``."""
     given, destination = (
         parse_secret_options(reading, secrets),
-        reading.parse_or_default(parse_destination, options.to, "--to", None),
+        reading.parse_or_default(
+            parse_destination, None if options.to == CLUSTER_DESTINATION else options.to, "--to", None
+        ),
     )
     retention = reading.parse_or_default(parse_retention, keep, "--keep", None)
     reading.parse_or_default(parse_time_zone, options.time_zone, "--schedule-time-zone", None)
@@ -113,23 +119,24 @@ async def run_backup(
 ) -> BackupResult:
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
     key = await get_pinned_volume_key(context, volume)
-    known = find_backup_job(await context.client.services.list(), key)
+    known = await _find_job_to_run(context, key, options)
     copied = None if known is None else known.spec.task.copies
     stops = copied is not None and copied.stop if options.stop is None else options.stop
     serving = await list_serving_tasks(context, (), (key,)) if stops and not detach else []
-    job = (
-        known
-        if known is not None and options == BackupOptions()
-        else await create_or_update_backup_job(context, key, options)
-    )
+    if known is not None and is_cluster_job(known.spec):
+        job = await update_cluster_job(context, known, options)
+    elif known is not None and options == BackupOptions():
+        job = known
+    else:
+        job = await create_or_update_backup_job(context, key, options)
     if keep_current:
         now = await fetch_cluster_time(context)
         job = await context.client.services.update(
-            job.id, lambda spec: with_forced_update(with_keep_current(spec, now))
+            job.id, lambda spec: with_forced_upload(with_keep_current(spec, now))
         )
     # Force a run, except for a new job without a schedule, which starts automatically.
     elif known is not None or options.cron:
-        job = await context.client.services.update(job.id, with_forced_update)
+        job = await context.client.services.update(job.id, with_forced_upload)
     if detach:
         return BackupResult(job=job)
     reported: set[str] = set()
@@ -161,6 +168,21 @@ async def run_backup(
     return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)
 
 
+async def _find_job_to_run(context: Context, key: VolumeKey, options: BackupOptions) -> Service | None:
+    """Return the job that a request refers to, or None if it needs a new one."""
+    services = await context.client.services.list()
+    own, cluster = find_backup_job(services, key), find_backup_job(services, key, is_cluster=True)
+    if cluster is None:
+        if options.to == CLUSTER_DESTINATION:
+            raise FailedPrecondition(f"the cluster's backups don't include {key.name}: see `swarmctl backup status`")
+        return own
+    if options.to is not None:
+        to = get_job_settings(cluster.spec).to
+        return cluster if names_cluster_destination(options.to, to, own, has_secrets=bool(options.given)) else own
+    problem = None if own is None else await find_backup_problem(context, own)
+    return cluster if own is None or (problem is not None and problem.backup_state == BACKUP_LOST) else own
+
+
 async def wait_for_run(
     context: Context, service: Service, on_progress: Callable[[Progress], None] | None = None
 ) -> Task:
@@ -190,12 +212,33 @@ async def find_backup_problem(context: Context, job: Service) -> VolumeProblem |
     return next((each for each in await context.client.volumes.problems() if each.backup_job == job.id), None)
 
 
-async def get_backup_job(context: Context, name: str) -> Service:
-    """Return a volume's backup job, even if no node has the volume anymore. Raises NotFound."""
-    jobs = list_backup_jobs(await context.client.services.list())
-    found = {backup.volume: service for service, backup in jobs if name in get_volume_reference_names(backup.volume)}
+def list_volume_jobs(services: Iterable[Service], name: str) -> list[Service]:
+    """Return the jobs of a volume, even if no node has it anymore. Raises FailedPrecondition for an ambiguous name."""
+    found = [each for each in list_backup_jobs(services) if name in get_volume_reference_names(each[1].volume)]
+    # A name that identifies one user's job keeps doing so when a volume of the other engine gets a cluster job.
+    keys = {x.volume for job, x in found if not is_cluster_job(job.spec)} or {x.volume for _, x in found}
+    if len(keys) > 1:
+        raise FailedPrecondition(f"two volumes named {name!r} have backups: specify docker/{name} or node/{name}")
+    return [job for job, backup in found if backup.volume in keys]
+
+
+async def choose_job(context: Context, jobs: Sequence[Service]) -> Service:
+    """Return the job of a volume that commands use by default."""
+    problems = await context.client.volumes.problems() if len(jobs) > 1 else ()
+    return choose_backup_job(jobs, lambda job: next((x.backup_state for x in problems if x.backup_job == job.id), ""))
+
+
+async def get_backup_job(context: Context, name: str, source: str | None = None) -> Service:
+    """Return a volume's default job, or the one that writes to ``source``. Raises NotFound."""
+    found = list_volume_jobs(await context.client.services.list(), name)
     if not found:
         raise NotFound(f"volume {name} has never been backed up: run `swarmctl volume backup {name} --to PLACE`")
-    if len(found) > 1:
-        raise FailedPrecondition(f"two volumes named {name!r} have backups: specify docker/{name} or node/{name}")
-    return found.popitem()[1]
+    if source is None:
+        return await choose_job(context, found)
+    for job in sorted(found, key=lambda each: is_cluster_job(each.spec)):
+        to = get_job_settings(job.spec).to
+        if source == to or (
+            is_cluster_job(job.spec) and names_cluster_destination(source, to, None, has_secrets=False)
+        ):
+            return job
+    raise NotFound(f"no job backs up volume {name} to {source!r}: omit --from")

@@ -20,6 +20,7 @@ from swarmbus.features.volume_backups.records import (
     JOB_TAG_PREFIX,
     KEEP_CURRENT,
     KEY,
+    RECOVERY_KEY,
     RETENTION_TAG,
     SAVE,
     SKIP_UNCHANGED,
@@ -33,7 +34,14 @@ from swarmbus.features.volume_backups.spec.destinations import (
     parse_destination,
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME, Backup, BackupStore, Restore
+from swarmbus.features.volume_backups.system_tasks import (
+    REPLACED_NODE,
+    TESTED_VOLUME,
+    Backup,
+    BackupStore,
+    Restore,
+    is_cluster_job,
+)
 from swarmbus.features.volume_backups.workflows.settings import (
     BackupJobSettings,
     apply_options,
@@ -94,16 +102,19 @@ def list_backup_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Bac
             yield service, kind
 
 
-def find_backup_job(services: Iterable[Service], key: VolumeKey) -> Service | None:
-    """Return a volume's backup job, if it has one."""
-    return next((service for service, backup in list_backup_jobs(services) if backup.volume == key), None)
+def find_backup_job(services: Iterable[Service], key: VolumeKey, *, is_cluster: bool = False) -> Service | None:
+    """Return the user's backup job of a volume, or its cluster job, if it has one."""
+    found = (service for service, backup in list_backup_jobs(services) if backup.volume == key)
+    return next((each for each in found if is_cluster_job(each.spec) is is_cluster), None)
 
 
 def choose_repository_name(services: Iterable[Service], key: VolumeKey) -> str:
     """Return the name of a volume's restic repository: the volume's name, with a prefix if another volume's job uses
     that.
     """
-    names = {backup.volume: backup.repository for _, backup in list_backup_jobs(services)}
+    names = {
+        backup.volume: backup.repository for job, backup in list_backup_jobs(services) if not is_cluster_job(job.spec)
+    }
     if key in names:
         return names[key]
     name = key.name
@@ -119,12 +130,16 @@ class BackupRepository(NamedTuple):
     where: tuple[str, ...]
     """The destination arguments: the location and, for a directory on a node, the port of its backup store."""
     given: tuple[SecretReference, ...]
+    image: str = ""
+    """For the cluster's destination, the runtime with restic, because the nodes may have none."""
 
 
 def get_job_repository(service: Service) -> BackupRepository:
     """Return the repository that a job writes to."""
     [(_, backup)] = list_backup_jobs((service,))
-    return BackupRepository(backup.repository, backup.destination, service.spec.task.container.secrets)
+    container = service.spec.task.container
+    image = container.image if is_cluster_job(service.spec) else ""
+    return BackupRepository(backup.repository, backup.destination, container.secrets, image)
 
 
 def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[Service]:
@@ -174,7 +189,8 @@ def apply_backup_options(
     current = {each.target.name: each for each in task.container.secrets}
     # Never replace the job's encryption key, because no other key can open its repository.
     files = current | {each.target.name: each for each in given if each.target.name != KEY or KEY not in current}
-    needed = (*settings.secrets, KEY, *((BACKUP_SERVER_SECRET,) if len(where) > 1 else ()))
+    key_file = RECOVERY_KEY if RECOVERY_KEY in current else KEY
+    needed = (*settings.secrets, key_file, *((BACKUP_SERVER_SECRET,) if len(where) > 1 else ()))
     container = replace(task.container, command=command, args=(), secrets=tuple(files[name] for name in needed))
     # A new destination may already contain snapshots. Limit the retention policy to the job's own snapshots until a
     # request explicitly sets ``keep``.

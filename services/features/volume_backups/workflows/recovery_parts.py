@@ -51,5 +51,5 @@ class ClusterSourcesPart(FeaturePart, frozen=True, kw_only=True):
 
 
 async def fetch_cluster_sources(context: Context) -> list[RecoverySource]:
-    """Return the backups of this cluster and its predecessors, or none if it has no destination. For admins only."""
+    """Return the backups of this cluster and its predecessors, or none without a destination or the admin role."""
     return [each for part in load_parts(ClusterSourcesPart) for each in await part.fetch_sources(context)]

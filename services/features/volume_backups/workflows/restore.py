@@ -11,6 +11,8 @@ from typing import NamedTuple
 import msgspec
 
 from swarmbus.client.client import Client
+from swarmbus.features.volume_backups.core.cluster_jobs import name_cluster_repository
+from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.core.restore_target import check_volume_replaceable, choose_target
 from swarmbus.features.volume_backups.core.snapshot_selection import (
     SELECTION,
@@ -18,8 +20,10 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
     SnapshotSelector,
     build_snapshot_selector,
 )
+from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.records import (
     CHECK_DATABASES,
+    CLUSTER_DESTINATION,
     CONSISTENT_SUFFIX,
     DUMP_COMMAND,
     HAS_DUMP,
@@ -27,14 +31,17 @@ from swarmbus.features.volume_backups.records import (
     PREFERS_DUMP,
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE
-from swarmbus.features.volume_backups.workflows import dump_steps, jobs
+from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, is_cluster_job
+from swarmbus.features.volume_backups.workflows import cluster_copies, dump_steps, jobs
 from swarmbus.features.volume_backups.workflows.backup import (
+    choose_job,
     find_backup_problem,
     get_backup_job,
+    list_volume_jobs,
     parse_secret_options,
     wait_for_run,
 )
+from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
@@ -201,7 +208,7 @@ def _list_source_flags(options: RestoreOptions, request: BackupSelection) -> lis
 
 
 async def watch_restore(
-    context: Context, key: VolumeKey, request: BackupSelection, job: Service, replaced: str
+    context: Context, key: VolumeKey, request: BackupSelection, job: Service, replaced: str, *, removes_job: bool = True
 ) -> RestoredSnapshot:
     """Wait until the leader applies a restore job (``features/volume_backups/core/restore_loop.py``)."""
     client, has_reported = context.client, False
@@ -222,8 +229,9 @@ async def watch_restore(
         if any(each.id == job.id for each in await client.services.list()) or isinstance(error, _WrongSnapshot):
             raise
         raise await _explain_removed_job(context, key, replaced) from None
-    with suppress(NotFound):
-        await client.services.remove(job.id)
+    if removes_job:
+        with suppress(NotFound):
+            await client.services.remove(job.id)
     context.output.on_interrupt = ""
     return restored
 
@@ -357,7 +365,7 @@ async def start_restore(
         *([f"{CHECK_DATABASES}={request.contents}"] if request.contents else []),
     )
     spec = jobs.build_restore_job_spec(name, key, request.source, args, constraints, env)
-    return await services.create(jobs.with_image(spec, image))
+    return await services.create(jobs.with_image(spec, image or request.source.image))
 
 
 async def finish_restore(context: Context, key: VolumeKey, request: BackupSelection, job: Service) -> RestoredSnapshot:
@@ -430,9 +438,11 @@ async def _find_backup(context: Context, volume: str, options: RestoreOptions) -
     """Return the volume that was backed up, and which of its backups to restore."""
     if options.new_name is not None and not is_volume_name(options.new_name):
         raise InvalidArgument.at("--as", "must be a volume name", options.new_name, "use letters, digits, and _ . -")
+    if options.source is None and options.secrets:
+        raise InvalidArgument.at("--secret", "requires --from", hint="without --from, the job's secrets are used")
+    if (found := await _find_cluster_backup(context, volume, options)) is not None:
+        return found
     if options.source is None:
-        if options.secrets:
-            raise InvalidArgument.at("--secret", "requires --from", hint="without --from, the job's secrets are used")
         job = await get_backup_job(context, volume)
         [(_, backup)] = jobs.list_backup_jobs((job,))
         return backup.volume, await select_backup(context, job, volume, options.at)
@@ -450,6 +460,65 @@ async def _find_backup(context: Context, volume: str, options: RestoreOptions) -
     local_job = jobs.find_backup_job(await context.client.services.list(), key)
     repository = name if local_job is None else jobs.get_job_repository(local_job).repository
     return key, BackupSelection(jobs.BackupRepository(repository, where, tuple(given)), selection)
+
+
+async def _find_cluster_backup(
+    context: Context, volume: str, options: RestoreOptions
+) -> tuple[VolumeKey, BackupSelection] | None:
+    """Return a backup at the cluster's destination, or None if the request isn't for that destination."""
+    sources = await fetch_cluster_sources(context)
+    if not sources:
+        if options.source == CLUSTER_DESTINATION:
+            raise FailedPrecondition("cannot read the cluster's backups: as an admin, see `swarmctl backup status`")
+        return None
+    known = list_volume_jobs(await context.client.services.list(), volume)
+    own = next((each for each in known if not is_cluster_job(each.spec)), None)
+    cluster = next((each for each in known if is_cluster_job(each.spec)), None)
+    if options.source is not None:
+        to = sources[0].destination.to
+        if not cluster_copies.names_cluster_destination(options.source, to, own, has_secrets=bool(options.secrets)):
+            return None
+    elif own is not None and await choose_job(context, known) is own:
+        if cluster is not None and options.at is None and (at := latest_backup_time(cluster)) > latest_backup_time(own):
+            context.output.print_to_stderr(
+                f"warning: the cluster has a newer backup, of {format_timestamp(at)}: to use it, add "
+                f"--from {CLUSTER_DESTINATION}"
+            )
+        return None
+    if cluster is None:
+        keys = (VolumeKey(engine=engine, name=volume.rpartition("/")[2]) for engine in ("", DOCKER))
+        named = (key for key in keys if volume in get_volume_reference_names(key) and is_volume_name(key.name))
+        repositories = {key: name_cluster_repository(key) for key in named}
+    else:
+        [(_, backup)] = jobs.list_backup_jobs((cluster,))
+        with suppress(FailedPrecondition):  # The snapshot can be older than the job.
+            if (request := await select_backup(context, cluster, volume, options.at)).selected_snapshot is not None:
+                return backup.volume, request
+        repositories = {backup.volume: backup.repository}
+    return await _search_sources(context, sources, repositories, volume, options.at)
+
+
+async def _search_sources(
+    context: Context,
+    sources: Sequence[RecoverySource],
+    repositories: Mapping[VolumeKey, str],
+    volume: str,
+    at: str | None,
+) -> tuple[VolumeKey, BackupSelection]:
+    """Return a backup that no job lists, because its volume was removed or it is from before a recovery."""
+    selection, found = build_snapshot_selector(at, volume, (), context.clock.wall()), []
+    async with cluster_copies.open_listings(context, sources) as read:
+        for key, name in repositories.items():
+            if (copy := await cluster_copies.find_cluster_copy(read, sources, name, selection)) is not None:
+                repository = cluster_copies.get_source_repository(copy.source, name)
+                found.append((key, BackupSelection(repository, copy.selection)))
+    if not found:
+        error = NotFound(f"cannot restore {selection}: the cluster's backups have no such copy of volume {volume}")
+        error.add_note("to use the backups of a removed job, add --from LOCATION and its --secret flags")
+        raise error
+    if len(found) > 1:
+        raise FailedPrecondition(f"two volumes named {volume!r} have backups: specify docker/{volume} or node/{volume}")
+    return found[0]
 
 
 async def _infer_volume_engine(context: Context, name: str) -> str:

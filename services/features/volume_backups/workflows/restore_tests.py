@@ -112,9 +112,10 @@ async def run_restore_test(
     check: str | None,
     timeout_s: float,
     read_all: bool,
+    source: str | None = None,
 ) -> str:
     """Test a volume's backup, record the result on its backup job, and return a summary; raises if the test fails."""
-    job = await get_backup_job(context, ref)
+    job = await get_backup_job(context, ref, source)
     [(_, backup)] = list_backup_jobs((job,))
     selected = await restore.select_backup(context, job, ref, at)
     request = RestoreTestRequest(

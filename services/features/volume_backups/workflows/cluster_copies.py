@@ -1,0 +1,135 @@
+"""Finds the copies of volumes at the cluster's destination, and changes the settings of cluster jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.client.build import service_spec
+from swarmbus.features.volume_backups.core import cluster_jobs
+from swarmbus.features.volume_backups.core.data_items import RecoverySource
+from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, INSPECT_REPOSITORY, OVERRIDES_LABEL
+from swarmbus.features.volume_backups.spec.options import BackupOptions
+from swarmbus.features.volume_backups.workflows import jobs
+from swarmbus.features.volume_backups.workflows.settings import get_job_settings
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.operations.context import Context
+from swarmbus.operations.system_services import with_secrets
+from swarmbus.operations.temporary_tasks import open_temporary_task
+
+LISTINGS_MAX: Final = 4
+"""The number of repositories that are listed concurrently."""
+ReadListing = Callable[[RecoverySource, str], Awaitable[Listing]]
+
+
+class ClusterCopy(NamedTuple):
+    """A repository that has a requested snapshot."""
+
+    source: RecoverySource
+    listing: Listing
+    selection: SnapshotSelector
+    """The request, limited to the time for which the source counts."""
+
+
+def names_cluster_destination(text: str, to: str, own: Service | None, *, has_secrets: bool) -> bool:
+    """Return whether ``--to`` or ``--from`` means the cluster's backups in ``to``. ``own`` is the user's job.
+
+    Users know only the parent of that directory, which can also have ordinary repositories. Those are meant if the
+    request has its own credentials, or if the user's job writes there.
+    """
+    text = text.rstrip("/")
+    if own is not None and text == get_job_settings(own.spec).to.rstrip("/"):
+        return False
+    return text in {CLUSTER_DESTINATION, to} or (not has_secrets and text == to.rpartition("/")[0])
+
+
+def override_settings(spec: ServiceSpec, options: BackupOptions) -> ServiceSpec:
+    """Return a cluster job with settings that the leader then leaves unchanged. Raises InvalidArgument."""
+    if options.given or options.removed:
+        hint = "use `swarmctl backup enable`, or add --to with another destination for a separate job"
+        raise InvalidArgument.at("--secret", "cannot change the credentials of the cluster's backups", hint=hint)
+    if options.cron == "":
+        hint = "to back up less often, use --schedule; to stop all of them, run `swarmctl backup disable`"
+        raise InvalidArgument.at("--no-schedule", "does not apply to the cluster's backups", hint=hint)
+    overrides = cluster_jobs.list_overrides(spec)
+    changed = jobs.apply_backup_options(spec, replace(options, to=None, destination=None), None, ())
+    if options.cron or options.time_zone:
+        overrides.add(cluster_jobs.SCHEDULE)
+    if options.keep is not None:
+        overrides.add(cluster_jobs.KEEP)
+    if (copy := changed.task.copies) is not None and copy != spec.task.copies:
+        overrides.add(cluster_jobs.HOOKS)
+        if not (copy.stop or options.before is not None or options.after is not None):
+            overrides.remove(cluster_jobs.HOOKS)  # After --no-stop, the job inherits the user's hooks again.
+        if cluster_jobs.SCHEDULE not in overrides:
+            default = BackupOptions(cron=cluster_jobs.choose_default_cron(copy), time_zone="UTC")
+            changed = jobs.apply_backup_options(changed, default, None, ())
+    labels = {name: value for name, value in spec.annotations.labels.items() if name != OVERRIDES_LABEL}
+    if overrides:
+        labels[OVERRIDES_LABEL] = " ".join(sorted(overrides))
+    return replace(changed, annotations=replace(spec.annotations, labels=labels))
+
+
+async def update_cluster_job(context: Context, job: Service, options: BackupOptions) -> Service:
+    """Apply a request to a cluster job, and report the settings that changed."""
+    if override_settings(job.spec, options) == job.spec:
+        return job
+    updated = await context.client.services.update(job.id, lambda spec: override_settings(spec, options))
+    context.output.print_to_stderr(f"updated backup job {job.name}")
+    for line in jobs.describe_job_changes(job.spec, updated.spec):
+        context.output.print_to_stderr(f"  {line}")
+    return updated
+
+
+def get_source_repository(source: RecoverySource, name: str) -> jobs.BackupRepository:
+    return jobs.BackupRepository(name, (source.destination.to,), source.destination.secrets, source.destination.image)
+
+
+@asynccontextmanager
+async def open_listings(context: Context, sources: Sequence[RecoverySource]) -> AsyncIterator[ReadListing]:
+    """Yield a function that lists a repository. One task serves all sources, because they share their secrets."""
+    first, slots = sources[0].destination, asyncio.Semaphore(LISTINGS_MAX)
+    spec = with_secrets(service_spec("list-backups-of-volumes", command=("true",)), first.secrets)
+    async with open_temporary_task(context, jobs.with_image(spec, first.image), "list the backups of volumes") as run:
+
+        async def read(source: RecoverySource, repository: str) -> Listing:
+            async with slots:
+                output = await run((*INSPECT_REPOSITORY, repository, source.destination.to))
+            try:
+                return msgspec.json.decode(output, type=Listing)
+            except msgspec.DecodeError as error:
+                raise FailedPrecondition(f"cannot list the backups in {repository}: invalid output: {error}") from None
+
+        yield read
+
+
+async def find_cluster_copy(
+    read: ReadListing, sources: Sequence[RecoverySource], repository: str, selection: SnapshotSelector
+) -> ClusterCopy | None:
+    """Return the newest source with a matching snapshot. Raises DataLoss for a damaged repository, or a SwarmError.
+
+    A source that can't be read is never skipped, because an older one would silently supply outdated data.
+    """
+    for source in sources:
+        listing = await read(source, repository)
+        if listing.failure is ListingFailure.UNREACHABLE:
+            raise Unavailable(listing.message)
+        if listing.failure is ListingFailure.REJECTED_CREDENTIALS:
+            raise FailedPrecondition(listing.message)
+        if listing.failure not in {None, ListingFailure.NO_REPOSITORY}:
+            raise DataLoss(listing.message)
+        limited = replace(selection, until=source.limit_time(selection.until) or 0.0)
+        if any(limited.matches_snapshot(each.id, each.created_at) for each in listing.snapshots):
+            return ClusterCopy(source, listing, limited)
+        if listing.is_partial:
+            raise DataLoss(f"restic cannot load the snapshots of {repository}")
+    return None

@@ -1,0 +1,181 @@
+"""Selects and restores the plain volumes of a lost cluster, with ordinary restore jobs.
+
+Invariant: a recovery never replaces data that the new cluster has, and never reports such data as restored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
+from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, list_open_branches
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, list_plain_volumes, name_cluster_repository
+from swarmbus.features.volume_backups.core.data_items import (
+    DataItem,
+    ItemProblem,
+    ProblemKind,
+    RecoveredItem,
+    RecoverySource,
+)
+from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, PREFERS_DUMP
+from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
+from swarmbus.features.volume_backups.workflows import cluster_copies, restore
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.remedy import Placeholder, suggest, swarmctl
+from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    get_requested_pinning,
+    get_volume_key,
+    get_volume_reference_names,
+    is_volume_name,
+)
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_volume_copies
+
+
+class _Details(Value, frozen=True, kw_only=True):
+    slot: int = 0
+    warnings: tuple[str, ...] = ()
+
+
+async def list_volume_items(
+    context: Context, objects: Sequence[Object], sources: Sequence[RecoverySource], at: float | None
+) -> list[DataItem]:
+    """Return an item for each plain volume of a saved state."""
+    services = [each for each in objects if isinstance(each, Service)]
+    volumes = [each for each in objects if isinstance(each, LocalVolume)]
+    pinned = list_plain_volumes(services, volumes, (each for each in objects if isinstance(each, Config)))
+    # A volume can be pinned and uploaded after the last state that has its service, which would then start empty.
+    unrecorded = set(_iter_mounted_volumes(services)) - {get_volume_key(each.held) for each in volumes if each.kept}
+    if not (keys := sorted({*pinned, *unrecorded})):
+        return []
+    selection = SnapshotSelector() if at is None else SnapshotSelector(until=at)
+    async with cluster_copies.open_listings(context, sources) as read:
+        selecting = (select_item(read, sources, key, pinned.get(key), selection) for key in keys)
+        results = await asyncio.gather(*selecting, return_exceptions=True)
+    nodes = {each.id for each in await context.client.nodes.list() if each.backed_up_at is None}
+    copies = (each.volume for each in await context.client.volumes.list_local())
+    present = {get_volume_key(each.held) for each in copies if each.kept and each.node_id in nodes}
+    items, deployed_at = [], max((each.meta.created_at for each in services), default=0.0)
+    for key, item in zip(keys, results, strict=True):
+        if isinstance(item, BaseException):
+            raise item
+        if key in pinned or item.as_of > deployed_at:
+            name = get_volume_reference_names(key)[sum(each.name == key.name for each in keys) > 1]
+            items.append(replace(item, name=name, problem=None if key in present else item.problem))
+    return items
+
+
+def _iter_mounted_volumes(services: Sequence[Service]) -> Iterator[VolumeKey]:
+    """Yield the volumes of the services' slots, except those that several tasks share, which aren't pinned."""
+    for service in (each for each in services if each.spec.task.container.mounts):
+        replicas = max_concurrent_tasks(service.spec)
+        for slot in range(1, replicas + 1):
+            for each in list_slot_volume_mounts(service.spec, service.id, slot):
+                is_single = replicas == 1 or each.is_slots_own
+                if is_single and get_requested_pinning(each.mount) is not False and is_volume_name(each.key.name):
+                    yield each.key
+
+
+async def select_item(
+    read: cluster_copies.ReadListing,
+    sources: Sequence[RecoverySource],
+    key: VolumeKey,
+    pinned: LocalVolume | None,
+    selection: SnapshotSelector,
+) -> DataItem:
+    """Return a volume with its newest snapshot. Of several branches, that is the one that the cluster was serving."""
+    item, ref = DataItem(kind=VOLUME_KIND, name=key.name, volumes=(key,)), get_volume_reference_names(key)[1]
+    remedy = suggest(
+        "restore another backup with ",
+        swarmctl("volume restore", ref, "--from", Placeholder("LOCATION")),
+        ", or start with an empty volume with ",
+        swarmctl("volume pin --force", ref, Placeholder("NODE")),
+    )
+    try:
+        found = await cluster_copies.find_cluster_copy(read, sources, name_cluster_repository(key), selection)
+    except DataLoss as error:
+        text = f"cannot read the backups of volume {key.name}: {error}"
+        return replace(item, problem=ItemProblem(kind=ProblemKind.UNREADABLE, text=text, remedy=remedy))
+    if found is None:
+        limit = "" if selection == SnapshotSelector() else f" at or before {format_timestamp(selection.until)}"
+        text = f"volume {key.name} has no backup{limit}"
+        return replace(item, problem=ItemProblem(kind=ProblemKind.NO_COPY, text=text, remedy=remedy))
+    *others, head = (each.head for each in list_open_branches(found.listing.snapshots, found.selection.until))
+    warnings = [f"a snapshot of {key.name} is unreadable, and may be newer"] if found.listing.is_partial else []
+    for other in others:
+        at = other.id[:TOKEN_LENGTH]
+        command = swarmctl("volume restore", ref, "--from", CLUSTER_DESTINATION, "--at", at, "--as", f"{key.name}-{at}")
+        warnings.append(
+            f"{key.name} was emptied, rolled back, or recreated: to get its data of "
+            f"{format_timestamp(other.created_at)}, run {command}"
+        )
+    details = _Details(slot=pinned.slot if pinned else 0, warnings=tuple(warnings))
+    return replace(
+        item,
+        source=found.source,
+        snapshot_id=head.id,
+        required_bytes=head.size_bytes or (pinned.held.size_bytes if pinned else 0),
+        as_of=head.created_at,
+        details=msgspec.json.encode(details).decode(),
+    )
+
+
+async def recover_volume(
+    context: Context, item: DataItem, objects: Sequence[Object], node_id: NodeId, *, is_rehearsal: bool
+) -> RecoveredItem:
+    """Restore and pin a volume, or continue to watch the job of an earlier call."""
+    [key] = item.volumes
+    job = await _find_job_to_resume(context, key, item.snapshot_id)
+    copies = [each.volume for each in await list_volume_copies(context, key)]
+    nodes = {each.id: each for each in await context.client.nodes.list(Filters(archived=True))}
+    pinned = next((each for each in copies if each.kept), None)
+    if job is None and pinned is not None and pinned.node_id in nodes and nodes[pinned.node_id].backed_up_at is None:
+        node = get_volume_node_name(pinned, nodes)
+        return RecoveredItem(as_of=0.0, warnings=(f"{key.name} was already on {node}, and was left unchanged",))
+    if job is None and (other := find_available_copy(copies, nodes)) is not None:
+        ref, node = get_volume_reference_names(key)[1], get_volume_node_name(other, nodes)
+        raise FailedPrecondition(
+            f"{node} already has a volume {key.name}: to use it, run {swarmctl('volume pin', ref, node)}; to delete "
+            f"it in favor of the backup, run {swarmctl('volume rm --node', node, ref)}"
+        )
+    if item.source is None:
+        raise FailedPrecondition(f"volume {key.name} has no backup")
+    details, replaced = msgspec.json.decode(item.details, type=_Details), pinned.node_id if pinned else ""
+    repository = cluster_copies.get_source_repository(item.source, name_cluster_repository(key))
+    request = restore.BackupSelection(repository, SnapshotSelector(id=item.snapshot_id, until=0.0))
+    env = {REPLACED_NODE: replaced, OWNING_SLOT: str(details.slot), PREFERS_DUMP: ""}
+    job = job or await restore.start_restore(context, key, request, (), (f"node.id=={node_id}",), env)
+    restored = await restore.watch_restore(context, key, request, job, replaced, removes_job=False)
+    await restore.wait_for_volume(context, key, restored.node_id)
+    # The job is the only proof of where the data came from, so it is removed last.
+    with suppress(NotFound):
+        await context.client.services.remove(job.id)
+    warnings = (f"{key.name}: {restored.warning}",) if restored.warning else ()
+    return RecoveredItem(as_of=restored.snapshot.at, warnings=(*details.warnings, *warnings))
+
+
+async def _find_job_to_resume(context: Context, key: VolumeKey, snapshot_id: str) -> Service | None:
+    """Return the job that restores a snapshot as a volume, unless it has failed."""
+    for job in await context.client.services.list():
+        kind = classify_system_task(job.spec)
+        if isinstance(kind, Restore) and kind.volume == key and snapshot_id in job.spec.task.container.command:
+            states = {each.status.state for each in await context.client.services.tasks(job.id)}
+            if states.isdisjoint({TaskState.FAILED, TaskState.REJECTED}):
+                return job
+    return None
