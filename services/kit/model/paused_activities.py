@@ -24,7 +24,7 @@ class Activity(StrEnum):
     ALERTS = "alerts"
     """Notifications and heartbeat requests."""
     BACKUPS = "backups"
-    """Creating backup jobs that have a remote destination, and the scheduled runs of all backup jobs."""
+    """The creation of backup jobs, and their scheduled runs."""
     CERTIFICATES = "certificates"
     """ACME orders and renewals."""
     SCHEDULES = "schedules"
@@ -33,6 +33,10 @@ class Activity(StrEnum):
 
 def is_paused(cluster: Cluster | None, activity: Activity) -> bool:
     return cluster is not None and _LABEL_PREFIX + activity in cluster.spec.annotations.labels
+
+
+def is_rehearsal(cluster: Cluster | None) -> bool:
+    return any(is_paused(cluster, each) for each in Activity)
 
 
 def get_schedule_activity(job: ServiceSpec) -> Activity:

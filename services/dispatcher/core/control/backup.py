@@ -90,6 +90,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import (
     with_secret_versions_of,
 )
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
+from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
 from swarmbus.kit.state.transaction import build_update_op, create
@@ -260,6 +261,10 @@ class _PartRestore:
                 return
             case _ if _is_ingress_network(obj) and any(map(_is_ingress_network, self._state.networks.values())):
                 return
+            case Service() if self._is_recovery and (own := self._state.services.get(obj.id)) is not None:
+                # The image store that a recovery needs first may have taken the name of a user's service.
+                if own.name != obj.name and is_system_service(own.spec):
+                    yield replace(own, spec=replace(own.spec, annotations=obj.spec.annotations), previous_spec=None)
             case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
                 return
             case Service():
@@ -311,7 +316,7 @@ class _PartRestore:
 
     def _pin_unlocated_volumes(self, service: Service) -> Iterator[Object]:
         """Make a service wait for each volume that has no pin in the backup, because it may have data by now."""
-        for slot in _list_slots(service):
+        for slot in list_volume_slots(service):
             for mounted in list_slot_volume_mounts(service.spec, service.id, slot):
                 key = mounted.key
                 if self._has_local_volumes:
@@ -348,7 +353,7 @@ class _PartRestore:
             )
 
 
-def _list_slots(service: Service) -> range:
+def list_volume_slots(service: Service) -> range:
     """Return the slots in which a service may have had its own volumes."""
     spec = service.spec
     if isinstance(spec.mode, ReplicatedJob):

@@ -65,6 +65,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.retained_objects import build_retained_error, check_label_change, is_retained
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
@@ -82,6 +83,7 @@ from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.model.workloads.spec_features import FEATURES, PORT_POLICIES, list_removed_features
+from swarmbus.kit.model.workloads.system_tasks import is_temporary_service
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -107,6 +109,7 @@ def create_service(
         return RequestResult(obj=known)
     if latest != request.spec and not may_use_newer_versions(view, spec):
         raise Conflict(f"a secret or config of service {spec.annotations.name} was rotated: review it, and try again")
+    _check_backups_not_paused(view, spec)
     job_status = JobStatus(last_execution=now) if is_job(spec) else None
     service = Service(id=service_id, spec=spec, job_status=job_status, has_policy_labels=has_policy_labels(spec))
     check_one_writer(view, service)
@@ -214,6 +217,16 @@ def _check_client_knows_features(service: Service, spec: ServiceSpec, request: U
                 f"cannot update service {service.name}: this client is too old for {FEATURES[feature][0]}, "
                 "and would remove them: upgrade the client"
             )
+
+
+def _check_backups_not_paused(view: StoreView, spec: ServiceSpec) -> None:
+    """Reject a new backup job in a rehearsal. A stack file would point it at the original cluster's repository."""
+    copy = spec.task.copies
+    if copy and copy.is_backup and not is_temporary_service(spec) and is_paused(view.cluster, Activity.BACKUPS):
+        raise FailedPrecondition(
+            f"cannot back up volume {copy.name}, because this cluster is a rehearsal: if the destination is not that of "
+            f"the original cluster, run {format_resume_command(Activity.BACKUPS)}"
+        )
 
 
 def _check_retained_label(old: ServiceSpec, new: ServiceSpec) -> None:

@@ -55,6 +55,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.paused_activities import is_rehearsal
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
@@ -63,7 +64,7 @@ from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.status.remedy import Placeholder, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
-from swarmbus.kit.model.workloads.constraints import parse_constraints
+from swarmbus.kit.model.workloads.constraints import HELD, parse_constraints
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 
@@ -97,8 +98,9 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
             yield from part.find_service_issues(context, service)
     yield from find_superseded_secret_issue(context, service)
     yield from _find_second_server_issue(context, service)
+    is_held = HELD in service.spec.task.placement.constraints and is_rehearsal(view.cluster)
     for finding in (
-        *why_no_eligible_node(view, service, about, context.placements),
+        *(() if is_held else why_no_eligible_node(view, service, about, context.placements)),
         *diagnose_overrunning_job(view, service, context.now),
     ):
         yield report_finding("service", service, WARN, finding)

@@ -1,15 +1,96 @@
-"""Plans how a recovery stores the objects of a lost cluster in a new one."""
+"""Plans how a recovery stores the objects of a lost cluster in a new one. Does no I/O.
+
+Invariants:
+
+- A plan replaces no object of the new cluster, so a recovery can plan again at any point.
+- A volume that isn't restored stays pinned to its lost node, so that no service starts without its data. No other lost
+  node is stored, so a host that returns can't replace restored data.
+- Users come from the newest state, so that recovering an earlier time reinstates no revoked access.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import TypeVar
 
-from swarmbus.dispatcher.core.control.adapted_services import Note
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.control.adapted_services import (
+    Note,
+    adapt_service,
+    change_specs,
+    filter_nodes,
+    list_host_ports,
+)
+from swarmbus.dispatcher.core.control.backup import split_into_batches
+from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
+from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
+from swarmbus.dispatcher.core.tasks.lifecycle import is_job
+from swarmbus.dispatcher.core.tasks.started_versions import STARTED_VERSIONS, compute_fingerprint
+from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
+from swarmbus.features.recovery.core.plan_holds import (
+    carry_over_tasks,
+    find_workers,
+    hold_service,
+    is_unfinished,
+    list_awaited_jobs,
+    stop_worker,
+)
+from swarmbus.features.recovery.core.plan_placement import (
+    could_run,
+    fit_reservations,
+    inherit_labels,
+    iter_slot_volumes,
+    list_usable_nodes,
+)
+from swarmbus.features.recovery.records import Settings, decode_record, is_recovery_object
+from swarmbus.features.volume_backups.core.cluster_jobs import HOOKS, KEEP, SCHEDULE, list_overrides
+from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.backup import StoredObject
-from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Object
+from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId
+from swarmbus.kit.model.objects import (
+    Cluster,
+    Config,
+    Extension,
+    JobStatus,
+    LocalVolume,
+    Network,
+    Node,
+    Object,
+    Resource,
+    Secret,
+    Service,
+    Task,
+    Volume,
+)
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command, with_all_paused
+from swarmbus.kit.model.restored_services import restores_previous_spec
+from swarmbus.kit.model.security.users import KIND as USER_KIND
+from swarmbus.kit.model.security.users import is_user_resource
+from swarmbus.kit.model.specs import Mount, ServiceSpec
+from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import (
+    can_mount_volume,
+    get_requested_pinning,
+    get_volume_key,
+)
+from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
+from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
+from swarmbus.kit.model.workloads.writers import (
+    find_database_conflict,
+    has_anti_affinity,
+    is_turned_off,
+    locate_database,
+)
+from swarmbus.kit.state.ports import PortIndex
+from swarmbus.kit.state.tables import get_unique_name
 
+_ObjectT = TypeVar("_ObjectT", bound=Object)
+_Group = tuple[Object, ...]
 Batches = tuple[tuple[StoredObject, ...], ...]
 """The argument of ``client.backups.recover``."""
 
@@ -45,4 +126,354 @@ def plan_recovery(
     ``saved`` is the selected state, ``newest`` supplies the users, and ``current`` is a backup of this cluster.
     ``claimed`` has the IDs of the services that are restored together with their data.
     """
-    raise NotImplementedError
+    return _Planner(saved, current, claimed, is_rehearsal=is_rehearsal).build_plan(newest, now)
+
+
+class _Planner:
+    def __init__(
+        self, saved: Sequence[Object], current: Sequence[Object], claimed: Collection[str], *, is_rehearsal: bool
+    ) -> None:
+        self._saved = saved
+        self._current = current
+        self._claimed = claimed
+        self._is_rehearsal = is_rehearsal
+        self._existing = {(type(each), each.id) for each in current}
+        self._names = {(type(each), name): each for each in current if (name := get_unique_name(each))}
+        self._pins = {get_volume_key(each.held): each for each in _select(current, LocalVolume) if each.kept}
+        self._files: dict[str, Secret | Config] = {each.id: each for each in saved if isinstance(each, Secret | Config)}
+        self._lost = _select(saved, Node)
+        self._nodes, self._notes = inherit_labels(_select(saved, Service), self._lost, list_usable_nodes(current))
+        self._tasks: dict[ServiceId, list[Task]] = {}
+        for task in _select(saved, Task):
+            self._tasks.setdefault(task.service_id, []).append(task)
+        self._records: dict[str, list[Resource]] = {}
+        for record in _select(saved, Resource):
+            self._records.setdefault(STARTED_VERSIONS.get_key(record) or OPERATOR_VOLUMES.get_key(record), []).append(
+                record
+            )
+        self._saved_stores = list(filter(_is_image_store, _select(saved, Service)))
+        self._own_stores = list(filter(_is_image_store, _select(current, Service)))
+        self._idle: set[ServiceId] = set()
+        """The services that won't run, although their spec has replicas."""
+
+    def build_plan(self, newest: Sequence[Object], now: float) -> RecoveryPlan:
+        [cluster] = _select(self._saved, Cluster)
+        if self._is_rehearsal:
+            cluster = replace(cluster, spec=with_all_paused(cluster.spec))
+            for activity in Activity:
+                self._note(
+                    f"{activity} are paused in a rehearsal",
+                    suggest("to resume them, run ", format_resume_command(activity)),
+                )
+        originals = {
+            each.id: self._settle(each, now) for each in _select(self._saved, Service) if self._is_wanted(each)
+        }
+        services = self._hold_services([self._adapt(self._relink(each)) for each in originals.values()])
+        services, notes = fit_reservations(services, self._nodes, cluster.spec.scheduling)
+        self._notes += notes
+        adapted: dict[str, Object] = {each.id: each for each in services}
+        records = {each.id: list(self._iter_records(originals[each.id], each)) for each in services}
+        own = list(self._iter_storable([each for each in services if each.id not in self._claimed]))
+        groups = [(each, self._build_group(each, records[each.id])) for each in own if self._is_missing(each)]
+        last = [
+            *self._iter_lost_volumes(own),
+            *((each,) for key in records if key in self._claimed for each in records[key]),
+            *(group for each, group in groups if not _is_image_store(each)),
+        ]
+        self._find_waiting_dependents(own, records)
+        first = [*self._iter_foundation(cluster), *(group for each, group in groups if _is_image_store(each))]
+        users = [each for each in _select(newest, Extension) if each.name == USER_KIND and not self._is_saved(each)]
+        pinned = {each.node_id for each in self._pins.values()}
+        return RecoveryPlan(
+            foundation=tuple(split_into_batches(first)),
+            objects=tuple(adapted.get(each.id, each) if isinstance(each, Service) else each for each in self._saved),
+            services=tuple(split_into_batches(last)),
+            users=tuple(
+                split_into_batches(
+                    (each,) for each in (*users, *filter(is_user_resource, newest)) if self._is_missing(each)
+                )
+            ),
+            started=frozenset(each.id for each in own if self._is_running(each)),
+            obsolete_nodes=tuple(
+                each.id
+                for each in _select(self._current, Node)
+                if each.backed_up_at is not None and each.id not in pinned
+            ),
+            notes=tuple(dict.fromkeys(self._notes)),
+        )
+
+    def _note(self, text: str, remedy: Remedy = NO_REMEDY, *, is_failure: bool = False) -> None:
+        self._notes.append(Note(text=text, remedy=remedy, is_failure=is_failure))
+
+    def _is_saved(self, extension: Extension) -> bool:
+        return any(each.name == extension.name for each in _select(self._saved, Extension))
+
+    def _find_namesake(self, obj: Object) -> Object | None:
+        """Return the other object of this cluster that has a saved object's name. An image store is renamed instead."""
+        found = self._names.get((type(obj), get_unique_name(obj)))
+        return None if found is None or (type(obj), obj.id) in self._existing or _is_image_store(found) else found
+
+    def _is_missing(self, obj: Object) -> bool:
+        return (type(obj), obj.id) not in self._existing and self._find_namesake(obj) is None
+
+    def _is_running(self, service: Service) -> bool:
+        is_stopped = is_job(service.spec) or is_turned_off(service.spec)
+        return not (is_stopped or service.id in self._idle or service.id in self._tasks)
+
+    def _iter_image_stores(self) -> Iterator[tuple[Service, Service]]:
+        """Yield each saved image store with the one that this cluster has created in its place."""
+        for old in self._saved_stores:
+            for new in self._own_stores:
+                if old.id != new.id and classify_system_task(old.spec) == classify_system_task(new.spec):
+                    yield old, new
+
+    def _iter_foundation(self, cluster: Cluster) -> Iterator[_Group]:
+        yield (cluster,)  # A rehearsal's pauses must precede the alerts.
+        yield from ((each,) for each in self._nodes)
+        taken = {each.name.lower() for each in _select(self._saved, Service) if not _is_image_store(each)}
+        for store in (each for each in self._own_stores if each.name.lower() in taken):
+            annotations = replace(store.spec.annotations, name=f"{store.name}-{store.id[:6]}")
+            yield (replace(store, spec=replace(store.spec, annotations=annotations)),)
+        for obj in self._saved:
+            is_later = is_user_resource(obj) or STARTED_VERSIONS.get_key(obj)
+            is_plain = isinstance(obj, Secret | Config | Network | Volume | Extension | Resource)
+            if is_plain and not is_later and not is_recovery_object(obj) and self._is_missing(obj):
+                yield (obj,)
+            elif isinstance(obj, Secret | Config) and not is_recovery_object(obj):
+                other = self._find_namesake(obj)
+                if isinstance(other, Secret | Config) and other.spec.data != obj.spec.data:
+                    self._note(f"{type(obj).__name__.lower()} {obj.name} keeps the value that it has in this cluster")
+
+    def _is_wanted(self, service: Service) -> bool:
+        """Return whether to restore a service, and note the backup jobs that the user has to set up again."""
+        kind = classify_system_task(service.spec)
+        if is_recovery_object(service):
+            if isinstance(kind, Backup) and list_overrides(service.spec) and not self._is_rehearsal:
+                self._note_overrides(service, kind)
+            return False
+        if isinstance(kind, Backup) and service.id not in self._claimed:
+            name = kind.volume.name
+            if self._is_rehearsal:
+                self._note(f"the backup job of volume {name} is not restored in a rehearsal")
+                return False
+            if len(kind.destination) > 1:
+                command = swarmctl("volume backup", name, "--to", Placeholder("DESTINATION"))
+                text = (
+                    f"the backup job of volume {name} is not restored, because {kind.destination[0]} is on a lost node"
+                )
+                self._note(text, suggest("for a copy in addition to the cluster's backups, run ", command))
+                return False
+        return not isinstance(kind, BackupStore) and all(service.id != old.id for old, _ in self._iter_image_stores())
+
+    def _note_overrides(self, job: Service, backup: Backup) -> None:
+        copy, schedule, overrides = job.spec.task.copies, get_cron_schedule(job), list_overrides(job.spec)
+        flags: list[str] = []
+        if HOOKS in overrides and copy is not None:
+            flags += (f"--before={copy.before}", f"--after={copy.after}", "--stop" if copy.stop else "--no-stop")
+        if SCHEDULE in overrides and schedule is not None:
+            flags += ("--schedule", schedule.cron, "--schedule-time-zone", schedule.time_zone)
+        if KEEP in overrides:
+            flags += ("--keep", ",".join(each.removeprefix("--keep-") for each in backup.keep))
+        for settings in filter(None, (decode_record(each, Settings) for each in self._current)):
+            command = swarmctl("volume backup", backup.volume.name, "--to", settings.format_location(), *flags)
+            text = f"the cluster's backups of volume {backup.volume.name} have the default settings again"
+            self._note(text, suggest("to restore yours, run ", command))
+
+    def _settle(self, service: Service, now: float) -> Service:
+        """Return a service with the version that was serving, and without a scheduled run to finish or to catch up on."""
+        if restores_previous_spec(service, is_exact=True):
+            service = roll_back_service(service, keep_previous=True)
+            self._note(
+                f"service {service.name} was being updated, and runs its previous version", suggest("deploy it again")
+            )
+        if get_cron_schedule(service) is not None:
+            self._tasks.pop(service.id, None)
+            service = replace(
+                service, job_status=replace(service.job_status or JobStatus(), iteration=0, last_execution=now)
+            )
+        return replace(service, update_status=None)
+
+    def _relink(self, service: Service) -> Service:
+        """Return a service that refers to the secrets, configs, and image stores that replace saved ones."""
+
+        def resolve(file_id: str) -> str:
+            other = self._find_namesake(self._files[file_id]) if file_id in self._files else None
+            return file_id if other is None else other.id
+
+        def relink(spec: ServiceSpec) -> ServiceSpec:
+            for old, new in (map(_format_registry, pair) for pair in self._iter_image_stores()):
+                if old != new:  # Labels and driver options refer to images too.
+                    spec = msgspec.json.decode(msgspec.json.encode(spec).replace(old, new), type=ServiceSpec)
+                    self._note(f"the image store is at {new.decode()} instead of {old.decode()}")
+            container = spec.task.container
+            secrets = tuple(replace(each, secret_id=SecretId(resolve(each.secret_id))) for each in container.secrets)
+            configs = tuple(replace(each, config_id=ConfigId(resolve(each.config_id))) for each in container.configs)
+            return replace(
+                spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs))
+            )
+
+        return change_specs(service, relink)
+
+    def _adapt(self, service: Service) -> Service:
+        is_claimed = service.id in self._claimed
+        if not is_claimed and not could_run(service, self._lost):
+            self._idle.add(service.id)
+            self._note(
+                f"service {service.name} had no eligible node before the loss",
+                suggest("see ", swarmctl("why", service.name)),
+            )
+            service = replace(service, endpoint=service.endpoint and replace(service.endpoint, virtual_ips=()))
+            return change_specs(service, _require_directories)
+        slots = [{self._pins[key].node_id for key in keys if key in self._pins} for keys in iter_slot_volumes(service)]
+        pinned = [] if is_claimed else [node for ids in slots for node in self._nodes if node.id in ids]
+        service, notes = adapt_service(service, self._nodes, pinned=pinned, keeps_replicas=is_claimed)
+        self._notes += notes
+        for mount in filter(_is_data_directory, service.spec.task.container.mounts):
+            text = f"service {service.name} needs the host path {mount.source}, which is not in the backups"
+            self._note(text, suggest("if the new host lacks it, copy it there, or create it to start without its data"))
+        return change_specs(service, _require_directories)
+
+    def _hold_services(self, services: Sequence[Service]) -> list[Service]:
+        """Return the services, with those stopped that must not or can't start."""
+        awaited = list_awaited_jobs(services)
+        files = {key: each.spec.data for key, each in self._files.items()}
+        workers = find_workers(services, files) if self._is_rehearsal else set()
+        result = {each.id: each for each in services}
+        exclusive: list[Service] = []
+        for service in (each for each in services if each.id not in self._claimed and not is_turned_off(each.spec)):
+            if is_unfinished(service, self._tasks.get(service.id, ()), is_awaited=service.name.lower() in awaited):
+                result[service.id], command = hold_service(service)
+                text = f"job {service.name} had not completed before the loss, and is not run again"
+                self._note(text, suggest("to run it, deploy it again or run ", command))
+            elif service.id in workers and is_unfinished(service, self._tasks.get(service.id, ()), is_awaited=True):
+                result[service.id], note = stop_worker(service)
+                self._notes.append(note)
+            elif self._is_running(service) and (obstacle := self._find_obstacle(service, exclusive)):
+                result[service.id], command = hold_service(service)
+                text = f"service {service.name} is not started, because {obstacle}"
+                self._note(text, suggest("add a node for it, then run ", command), is_failure=True)
+            elif self._is_running(service) and (list_host_ports(service.spec) or locate_database(service.spec)):
+                exclusive.append(service)
+        self._idle.update(each.id for each in services if result[each.id] is not each)
+        return list(result.values())
+
+    def _find_obstacle(self, service: Service, exclusive: Sequence[Service]) -> str:
+        """Return why no node can run a service. ``exclusive`` has the earlier services with host ports or databases."""
+        task = service.spec.task
+        nodes = filter_nodes(self._nodes, task.placement.constraints)
+        offered = {each.kind for node in nodes for each in node.description.resources.generic}
+        if missing := {each.kind for each in task.resources.reservations.generic} - offered:
+            return f"no node has the resource {min(missing)}"
+        for other in (each for each in exclusive if filter_nodes(nodes, each.spec.task.placement.constraints)):
+            if len(nodes) == 1 and (ports := list_host_ports(service.spec) & list_host_ports(other.spec)):
+                return f"service {other.name} has the host port {min(ports)}"
+            if find_database_conflict(service.spec, other.spec) and not has_anti_affinity(service.spec, other.spec):
+                return f"it would share the database files of service {other.name}"
+        return ""
+
+    def _iter_storable(self, services: Sequence[Service]) -> Iterator[Service]:
+        """Yield the services that the store accepts. One that it rejects would fail its whole batch."""
+        ports, holders = PortIndex(), {each.id: each for each in _select(self._current, Service)}
+        for each in holders.values():
+            ports.add(each)
+        for service in services:
+            failure, moved = f"service {service.name} is not restored, because", replace(service, endpoint=None)
+            conflict = ports.find_conflict(moved)
+            rival = self._find_namesake(service) or (conflict and holders[ServiceId(conflict[1])])
+            if service.id in holders:
+                yield service
+            elif isinstance(rival, Service):
+                # A feature that restores data creates its backup job again.
+                if (kind := classify_system_task(service.spec)) is None or type(kind) is not type(
+                    classify_system_task(rival.spec)
+                ):
+                    remedy = suggest("run ", swarmctl("service rm", rival.name), ", then recover again")
+                    self._note(f"{failure} service {rival.name} has its name or port", remedy, is_failure=True)
+            elif errors := find_service_errors(service.spec, service.spec):
+                self._note(
+                    f"{failure} {errors[0].path} {errors[0].reason}", suggest("deploy it again"), is_failure=True
+                )
+            elif taken := ports.find_conflict(service):
+                self._note(f"service {service.name} gets another port, because {taken[0].published_port} is in use")
+                yield moved
+            else:
+                yield service
+
+    def _iter_records(self, original: Service, adapted: Service) -> Iterator[Resource]:
+        """Yield the leader's records about a service. A new leader deletes those that are stored without their service."""
+        old, new = (compute_fingerprint(each.spec.task).encode() for each in (original, adapted))
+        for record in self._records.get(original.id, ()):
+            yield replace(record, spec=replace(record.spec, payload=record.spec.payload.replace(old, new)))
+
+    def _build_group(self, service: Service, records: Sequence[Resource]) -> _Group:
+        """Return a service, preceded by the objects that the leader would delete without it."""
+        specs = (spec for spec in (service.spec, service.previous_spec) if spec is not None)
+        ids = dict.fromkeys(each for spec in specs for each in iter_secret_and_config_ids(spec.task.container))
+        superseded = (file for each in ids if (file := self._files.get(each)) and file.superseded_by)
+        tasks = carry_over_tasks(service, self._tasks.get(service.id, ()), self._nodes)
+        return (*superseded, *records, *((build_spec_version(service), *tasks) if tasks else ()), service)
+
+    def _iter_lost_volumes(self, services: Sequence[Service]) -> Iterator[_Group]:
+        """Yield the pins of the volumes that services mount and that aren't restored, each with its lost node."""
+        members = {each.id for each in _select(self._current, Node) if each.backed_up_at is None}
+        for volume in (each for each in _select(self._saved, LocalVolume) if each.kept):
+            key = get_volume_key(volume.held)
+            pin = self._pins.get(key)
+            if pin is not None and pin.node_id in members:
+                continue
+            users = [each for each in services if not each.spec.task.copies and can_mount_volume(each.spec.task, key)]
+            if pin is None and not any(map(self._is_missing, users)):
+                continue  # No service needs the volume, or the user has discarded it since.
+            if not volume.held.made_at or (
+                users and all(EXPIRY_LABEL in each.spec.annotations.labels for each in users)
+            ):
+                self._note(f"volume {key.name} starts empty, because it was new or belongs to a preview")
+                continue
+            for user in (each for each in users if any(key in keys for keys in iter_slot_volumes(each))):
+                self._idle.add(user.id)
+                text = f"service {user.name} waits for its volume {key.name}, which is not restored"
+                self._note(text, suggest("for your options, run ", swarmctl("why", user.name)), is_failure=True)
+            yield (volume, *(each for each in self._lost if each.id == volume.node_id))
+
+    def _find_waiting_dependents(self, services: Sequence[Service], records: dict[ServiceId, list[Resource]]) -> None:
+        """Add to the idle services those whose version never ran, and so still waits for an idle one."""
+        waiting = [each for each in services if each.id in self._idle and not is_turned_off(each.spec)]
+        for awaited in waiting:  # The loop appends to ``waiting``.
+            for service in filter(self._is_running, services):
+                if any(each.service.lower() == awaited.name.lower() for each in service.spec.depends_on):
+                    version = compute_fingerprint(service.spec.task).encode()
+                    if not any(version in each.spec.payload for each in records[service.id]):
+                        self._idle.add(service.id)
+                        self._note(f"service {service.name} had not started yet, and waits for {awaited.name}")
+                        waiting.append(service)
+
+
+def _select(objects: Iterable[Object], kind: type[_ObjectT]) -> list[_ObjectT]:
+    return [each for each in objects if isinstance(each, kind)]
+
+
+def _is_image_store(obj: Object) -> bool:
+    return isinstance(obj, Service) and isinstance(classify_system_task(obj.spec), ImageStore | StackImageStore)
+
+
+def _format_registry(store: Service) -> bytes:
+    """Return the start of the names of a store's images."""
+    ports = (store.endpoint or store.spec.endpoint).ports
+    return b"127.0.0.1:%d/" % next((each.published_port for each in ports if each.name == "engines"), 0)
+
+
+def _is_data_directory(mount: Mount) -> bool:
+    return (
+        mount.type is MountType.BIND
+        and not mount.source.endswith(".sock")
+        and get_requested_pinning(mount) is not False
+    )
+
+
+def _require_directories(spec: ServiceSpec) -> ServiceSpec:
+    """Return a spec whose tasks fail without their host directories, instead of creating empty ones."""
+    container = spec.task.container
+    mounts = tuple(
+        replace(each, create_mountpoint=False) if _is_data_directory(each) else each for each in container.mounts
+    )
+    return replace(spec, task=replace(spec.task, container=replace(container, mounts=mounts)))
