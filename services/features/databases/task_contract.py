@@ -55,6 +55,8 @@ UNRECOVERABLE_EXIT_CODE: Final = 78
 
 RUN_DIRECTORY: Final = "database-run"
 """The private directory in a server's working directory with its Unix socket."""
+APPEND_DIRECTORY: Final = "appendonlydir"
+"""The directory in Valkey's data directory to which the server writes every change."""
 READY_FILE: Final = "ready"
 """Exists in ``RUN_DIRECTORY`` once the server has its data and passwords, and accepts clients."""
 STOP_GRACE_PERIOD_S: Final = 120.0

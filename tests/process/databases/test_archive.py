@@ -21,7 +21,8 @@ from swarmbus.features.databases.programs.archive.files import Archive
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE
-from swarmbus.features.volume_backups.records import EXTRA_TAGS
+from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
+from swarmbus.features.volume_backups.records import EXTRA_TAGS, SKIP_UNCHANGED
 from tests.support.components.archive_lab import ROWS, Lab
 from tests.support.components.database_archiver import DatabaseArchiver
 from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
@@ -465,6 +466,38 @@ def test_restic_snapshots_of_live_archive_are_restorable(lab: Lab) -> None:
     (unfinished,) = lab.archiver.volume.glob("server/streaming/*.partial")
     unfinished.unlink()
     assert lab.restore_rows(reaches_lsn=position) == ["a", "b"]
+
+
+def test_fingerprint_ignores_heartbeats_but_no_commit(lab: Lab) -> None:
+    tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="archive", since=0.0, is_confined=False).format()
+
+    def plan_upload() -> UploadPlan:
+        return uploads.PART.plan_upload(lab.archiver.volume, {EXTRA_TAGS: ",".join(tags), SKIP_UNCHANGED: "1"})
+
+    def wait_for_plan(*, is_idle: bool = True) -> UploadPlan:
+        now = float(lab.server.query("select extract(epoch from now())"))
+        return wait_until(lambda: (x := plan_upload()).as_of > now and bool(x.fingerprint) == is_idle and x, "the plan")
+
+    # Analyzing a table is a commit.
+    lab.server.query_as_superuser("alter system set autovacuum = off; select pg_reload_conf()")
+    lab.server.query("create sequence numbers")
+    first = wait_for_plan()
+    lab.server.query_as_superuser("checkpoint")
+    assert wait_for_plan().fingerprint == first.fingerprint
+    lab.server.query("select nextval('numbers')")
+    second = wait_for_plan()
+    # This commit takes no new transaction ID.
+    with lab.server.spawn(*PROGRAM, "sql", "-qAt", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as session:
+        session.stdin.write(b"begin; insert into orders values ('a') returning name;\n")
+        session.stdin.flush()
+        assert session.stdout.readline() == b"a\n"
+        wait_for_plan(is_idle=False)
+        session.communicate(b"commit;\n")
+    third = wait_for_plan()
+    assert len({first.fingerprint, second.fingerprint, third.fingerprint}) == 3
+    assert lab.restore_rows(at=parse_copy_tags([*tags, *third.tags]).list_periods()[-1].end) == ["a"]
+    lab.server.stop()
+    wait_until(lambda: plan_upload().fingerprint is None, "the end of the session")
 
 
 def test_describe_archive_rejects_unknown_directories() -> None:

@@ -322,10 +322,7 @@ async def _back_up(context: Context, flags: argparse.Namespace) -> None:
         await lifecycle.run_in_archiver(context, database, Program.BACK_UP)
         context.output.print_to_stderr(f"took a base backup of {database.name}")
     await remote_backup.apply_backups(context, database)
-    if await remote_backup.back_up_now(context, database):
-        destination = "" if database.remote_backup is None else f" to {database.remote_backup.to}"
-        context.output.print_to_stderr(f"backed up {database.name}{destination}")
-    elif not has_archiver(database):
+    if not await remote_backup.back_up_everywhere(context, database) and not has_archiver(database):
         raise PermissionDenied(f"only admins can back up the Valkey database {database.name}: ask an admin")
 
 

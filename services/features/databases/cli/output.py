@@ -86,6 +86,8 @@ def _format_backups(status: DatabaseStatus) -> str:
     if database.is_preview:
         return "none (preview)"
     locations = [] if database.remote_backup is None else [database.remote_backup.to]
+    if status.has_cluster_backup:
+        locations.append("cluster destination")
     if status.archive_node:
         locations.insert(0, status.archive_node + (" (same node)" if is_archive_with_only_copy(status) else ""))
     elif status.copied_at and not locations:

@@ -108,6 +108,8 @@ def describe_copy(copy: RemoteCopy, destination: str = "", *, is_inherited: bool
     """Without a tag for its periods, a snapshot is assumed to cover every earlier time, until its manifest is read."""
     assumed = Period(start=copy.at, end=inf) if copy.tags.engine is Engine.VALKEY else Period(start=0.0, end=copy.at)
     periods = copy.tags.list_periods() or (assumed,)
+    if copy.tags.periods:
+        periods = (*periods[:-1], replace(periods[-1], end=max(periods[-1].end, copy.unchanged_until)))
     return Backup(
         volume=copy.tags.volume, periods=periods, copy=copy, is_inherited=is_inherited, destination=destination
     )

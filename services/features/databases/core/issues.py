@@ -23,10 +23,11 @@ from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import Database, Engine, Operation
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.model.stored_operations import decode_operations
 from swarmbus.kit.state.view import StoreView
 
@@ -84,6 +85,8 @@ def format_memory_command(service: Service, size: str) -> Remedy:
 
 def suggest_runtime_upload(view: StoreView, service: Service) -> Remedy:
     """Return the command that uploads the runtime of a database's server, archiver, or backup job."""
+    if is_background_copy(service.spec.task):
+        return NO_REMEDY
     if (copied := service.spec.task.copies) is not None:
         database = definitions.find_database_by_volume(view.services.values(), copied.name)
     else:
@@ -235,13 +238,22 @@ def _has_live_task(context: IssueContext, service: Service) -> bool:
 def _list_backed_up_volumes(context: IssueContext) -> frozenset[str]:
     specs = (each.spec for each in context.view.services.values())
     scheduled = (each for each in specs if isinstance(each.mode, ReplicatedJob) and each.mode.schedule)
-    return frozenset(each.task.copies.name for each in scheduled if each.task.copies is not None)
+    return frozenset(x.task.copies.name for x in scheduled if x.task.copies and not is_background_copy(x.task))
+
+
+def _list_cluster_copies(context: IssueContext) -> frozenset[str]:
+    templates = (each.spec.task for each in context.view.services.values())
+    return frozenset(each.copies.name for each in templates if each.copies and is_background_copy(each))
 
 
 def _find_missing_job(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
     name, instance = database.name, database.instance
     is_temporary = database.is_preview or database.expires_at is not None
     if is_temporary or database.is_stopped or (database.engine is Engine.POSTGRES and database.remote_backup is None):
+        return
+    if is_paused(context.view.cluster, Activity.BACKUPS):
+        return
+    if database.remote_backup is None and instance.data_volume in context.compute_once(_list_cluster_copies):
         return
     if (instance.archive_volume or instance.data_volume) not in context.compute_once(_list_backed_up_volumes):
         lack = "has no remote copy" if instance.archive_volume else "is not backed up"

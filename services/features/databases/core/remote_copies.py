@@ -8,9 +8,9 @@ from typing import Final
 import msgspec
 
 from swarmbus.features.databases.core.extensions import is_extension_name
-from swarmbus.features.databases.core.history import are_valid_terms
+from swarmbus.features.databases.core.history import are_valid_terms, get_backed_up_volume
 from swarmbus.features.databases.core.task_output import TIME_MAX
-from swarmbus.features.databases.records import Engine, Term
+from swarmbus.features.databases.records import Database, Engine, Term
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.kit.model.value import Value
 
@@ -33,7 +33,10 @@ class CopyTags(Value, frozen=True, kw_only=True):
     is_confined: bool
     extensions: str = ""
     first_volume: str = ""
-    """The instance with which this history of promotions and upgrades began, if it is another one."""
+    """The instance with which this history of promotions and upgrades began, if it is another one.
+
+    At the cluster's destination, this is the ID of the server's service.
+    """
     terms: str = ""
     """The name's terms, each as ``VOLUME@SINCE``. Empty if version 0.4.0 created the job."""
     periods: str = ""
@@ -73,6 +76,26 @@ class RemoteCopy(Value, frozen=True, kw_only=True):
     """The time of the branch's first snapshot, which may have been deleted."""
     is_superseded: bool = False
     """Whether a user has chosen another branch over this one."""
+    unchanged_until: float = 0.0
+    """The time up to which the job has found no later commit of a user, if the cluster still has that record."""
+
+    def limit_time(self, at: float | None) -> float | None:
+        """Return the time to restore for ``at``. An idle time after the snapshot has the data of its end."""
+        periods = self.tags.list_periods()
+        return periods[-1].end if at is not None and periods and periods[-1].end < at <= self.unchanged_until else at
+
+
+def build_copy_tags(database: Database, terms: Iterable[Term], *, since: float, history: str) -> CopyTags:
+    return CopyTags(
+        engine=database.engine,
+        major_version=database.instance.major_version,
+        volume=get_backed_up_volume(database),
+        since=since,
+        is_confined=database.is_confined,
+        extensions="+".join(database.extensions),
+        first_volume=history,
+        terms=format_terms(terms),
+    )
 
 
 def format_terms(terms: Iterable[Term]) -> str:

@@ -1,6 +1,7 @@
 """Copies a database's archive to S3 or SFTP, backs up Valkey's volume, and downloads both again.
 
-These are ordinary volume backups. Only this module and ``uploads.py`` use that feature.
+These are ordinary volume backups. A database can also have a cluster job, which only the leader creates and removes
+(``cluster_backups.py``).
 
 A database's name has one restic repository. Each instance that serves the name gets a job of its own, whose retention
 policy deletes only its own snapshots. The snapshots of earlier instances therefore remain, and their tags record the
@@ -20,6 +21,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -29,7 +31,7 @@ from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
 from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
 from swarmbus.features.databases.core.history_selection import is_only_history
 from swarmbus.features.databases.core.placement import select_archive_readers, select_download_nodes
-from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_terms, parse_copy_tags
+from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, build_copy_tags, parse_copy_tags
 from swarmbus.features.databases.core.specs import find_name_problems
 from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup
@@ -41,21 +43,25 @@ from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import snapshot_selection
 from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
+from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore
+from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore, is_cluster_job
 from swarmbus.features.volume_backups.workflows import jobs, restore
 from swarmbus.features.volume_backups.workflows.backup import wait_for_run
+from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
 from swarmbus.kit.model.value import Value
@@ -183,6 +189,12 @@ async def apply_backups(context: Context, database: Database) -> None:
         return
     known = _list_jobs(await context.client.services.list(), database.name)
     remote = database.remote_backup
+    if (remote is not None or database.engine is Engine.VALKEY) and await _is_rehearsal(context):
+        if remote is not None and remote not in map(_read_destination, known):
+            report_warning(
+                context, f"{database.name} gets no remote copy, because backups are paused in this rehearsal"
+            )
+        return
     if remote is None and database.engine is Engine.VALKEY:
         remote = await _choose_valkey_destination(context, database, known)
     current = None if remote is None else await _apply_job(context, database, remote, known)
@@ -203,13 +215,24 @@ async def remove_backups(context: Context, name: str) -> None:
         context.output.print_to_stderr(f"the backups of {name} in {get_job_settings(job.spec).to} are not deleted")
 
 
+async def report_cluster_copy(context: Context, database: Database) -> None:
+    """Print how to restore a database that is about to be removed, if the cluster's destination has it."""
+    job = await _find_job(context, database, is_cluster=True)
+    if job is not None and job.job_status is not None and job.job_status.saved:
+        command = swarmctl(
+            "db restore", database.name, "--from", get_job_settings(job.spec).to, "--as", f"{database.name}-new"
+        )
+        context.output.print_to_stderr(f"the cluster's copy of {database.name} is not deleted: {command} restores it")
+
+
 async def start_first_backup(context: Context, database: Database) -> None:
     """Run the backup job of a Valkey if it has never run, without waiting for it. The server must be ready."""
     job = await _find_job(context, database) if database.engine is Engine.VALKEY else None
     if job is None or job.spec.task.force_update or (job.job_status is not None and job.job_status.saved):
         return
     try:
-        await context.client.services.update(job.id, with_forced_update)
+        if not await _is_rehearsal(context):
+            await context.client.services.update(job.id, with_forced_update)
     except SwarmError as error:
         report_warning(context, f"cannot start the first backup ({error}): run `swarmctl db backup {database.name}`")
 
@@ -220,11 +243,10 @@ async def wait_for_backup(context: Context, database: Database) -> None:
     Without the server, the job would hold the volume while it retries its ``after`` hook.
     """
     if database.engine is Engine.VALKEY:
-        await _wait_for_job(context, database)
+        await _wait_for_job(context, database, await _find_job(context, database))
 
 
-async def _wait_for_job(context: Context, database: Database) -> None:
-    job = await _find_job(context, database)
+async def _wait_for_job(context: Context, database: Database, job: Service | None) -> None:
     deadline, has_reported = context.clock.monotonic() + BACKUP_WAIT_S, False
     while job is not None and context.clock.monotonic() < deadline:
         tasks = await context.client.tasks.list(Filters(service_ids=(job.id,)))
@@ -240,10 +262,49 @@ async def _wait_for_job(context: Context, database: Database) -> None:
 
 
 async def back_up_now(context: Context, database: Database) -> bool:
-    """Run a database's backup job, and return False if it has none. Raises FailedPrecondition if an attempt fails."""
-    job = await _find_job(context, database)
-    if job is None:
-        return False
+    """Run a database's own job, or else its cluster job, and return False if it has neither.
+
+    Raises FailedPrecondition if an attempt fails.
+    """
+    if job := await _find_job(context, database) or await _find_job(context, database, is_cluster=True):
+        await _run_job(context, database, job)
+    return job is not None
+
+
+async def back_up_everywhere(context: Context, database: Database) -> bool:
+    """Like ``back_up_now``, but run both jobs, even if the first one fails."""
+    found = [job for each in (False, True) if (job := await _find_job(context, database, is_cluster=each))]
+    if database.engine is Engine.VALKEY:
+        await _reject_rehearsal(context, database)
+    errors = []
+    for job in found:
+        try:
+            await _run_job(context, database, job)
+            context.output.print_to_stderr(f"backed up {database.name} to {get_job_settings(job.spec).to}")
+        except FailedPrecondition as error:
+            errors.append(error)
+    for each in errors[1:]:
+        report_warning(context, str(each))
+    if errors:
+        raise errors[0]
+    return bool(found)
+
+
+async def _is_rehearsal(context: Context) -> bool:
+    """Return whether no job may run, because the original cluster still writes to the same repositories."""
+    is_admin = await context.get_role() is UserRole.ADMIN
+    return is_admin and is_paused(await context.client.clusters.get(), Activity.BACKUPS)
+
+
+async def _reject_rehearsal(context: Context, database: Database) -> None:
+    if await _is_rehearsal(context):
+        error = FailedPrecondition(f"cannot copy {database.name}: backups are paused in this rehearsal")
+        error.add_note(f"to resume them, run {format_resume_command(Activity.BACKUPS)}")
+        raise error
+
+
+async def _run_job(context: Context, database: Database, job: Service) -> None:
+    await _reject_rehearsal(context, database)
     to = get_job_settings(job.spec).to
     if outage := _describe_destination_outage(to, await context.list_nodes()):
         error = FailedPrecondition(f"cannot back up {database.name} to {to}: {outage}")
@@ -252,7 +313,7 @@ async def back_up_now(context: Context, database: Database) -> bool:
     if outage := await _describe_source_outage(context, database):
         raise FailedPrecondition(f"cannot back up {database.name}: {outage}")
     await wait_for_backup(context, database)
-    job = await context.client.services.update(job.id, with_forced_update)
+    job = await context.client.services.update(job.id, jobs.with_forced_upload)
     name = job.name
 
     def fail_at_first_attempt(progress: Progress) -> None:
@@ -265,14 +326,16 @@ async def back_up_now(context: Context, database: Database) -> bool:
         raise FailedPrecondition(f"cannot copy the archive of {database.name}: it has no complete base backup yet")
     if status.error:
         report_warning(context, f"{status.error}: see `swarmctl why`")
-    return True
 
 
 async def reveal_branch(context: Context, database: Database) -> bool:
     """Run a database's job, and return False if it fails. A rolled-back disk starts a branch with its next snapshot."""
+    if await _is_rehearsal(context):
+        return True
+    job = await _find_job(context, database) or await _find_job(context, database, is_cluster=True)
     try:
         async with asyncio.timeout(BACKUP_WAIT_S):
-            await _wait_for_job(context, database)  # A new run would interrupt a long upload.
+            await _wait_for_job(context, database, job)  # A new run would interrupt a long upload.
             await back_up_now(context, database)
     except (SwarmError, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
@@ -285,8 +348,9 @@ async def reveal_branch(context: Context, database: Database) -> bool:
 
 async def list_job_histories(context: Context, name: str) -> set[str]:
     """Return the ``CopyTags.history`` of a database's jobs, which no operator can have written."""
-    known = _list_jobs(await context.client.services.list(), name)
-    return {tags.history for each in known if (tags := _read_tags(each.spec))}
+    services = await context.client.services.list()
+    servers = {each.id for each in services if each.name == name}  # The history at the cluster's destination
+    return {tags.history for each in _list_jobs(services, name) if (tags := _read_tags(each.spec))} | servers
 
 
 async def find_copies(
@@ -302,24 +366,66 @@ async def find_copies(
     volume, found = get_backed_up_volume(database), dict[RemoteCopy, Repository]()
     await wait_for_backup(context, database)
     job, nodes = await _find_job(context, database), await context.list_nodes()
+    failure: FailedPrecondition | None = None
+
+    async def add_copies(repository: Repository, until: float | None = None) -> bool:
+        """Return whether the repository has a snapshot of the current instance."""
+        copies = [x for x in await _list_if_created(context, repository, name) if until is None or x.at <= until]
+        # An operator can write the former name, so it must not give access to another instance's snapshots.
+        is_own = repository.belongs_to(database.name)
+        found.update({each: repository for each in copies if is_own or is_same_instance(each.tags.volume, volume)})
+        return any(each.tags.volume == volume for each in copies)
+
+    names = filter(None, (database.name, get_former_name(database)))
+    for source, known_as in product(await fetch_cluster_sources(context), names):
+        try:
+            if await add_copies(_open_cluster_repository(source, known_as), source.until) and only_latest:
+                break
+        except FailedPrecondition as error:
+            failure = error
+            break
+    has_cluster_copy = any(each.tags.volume == volume for each in found)
     for repository in await _list_repositories(context, database, nodes):
         is_current = job is not None and repository.source == jobs.get_job_repository(job)
         try:
-            if outage := _describe_destination_outage(repository.to, nodes):
-                raise FailedPrecondition(f"cannot read {repository.to}: {outage}")
-            copies = await list_remote_copies(context, repository, name)
+            if await add_copies(repository) and only_latest and is_current:
+                break
         except FailedPrecondition as error:
-            if _MISSING_REPOSITORY not in str(error):
-                if is_current:
-                    raise
-                report_warning(context, f"the restore may miss a later backup: {error}")
-            continue
-        # An operator can write the former name, so it must not give access to another instance's snapshots.
-        is_own = repository.belongs_to(database.name)
-        found |= {each: repository for each in copies if is_own or is_same_instance(each.tags.volume, volume)}
-        if only_latest and is_current and any(each.tags.volume == volume for each in copies):
-            break
-    return found
+            if is_current and not has_cluster_copy:
+                raise
+            report_warning(context, f"the restore may miss a later backup: {error}")
+    if failure is not None:
+        if not found:
+            raise failure
+        report_warning(context, f"the restore may miss a later backup: {failure}")
+    cluster_job = await _find_job(context, database, is_cluster=True)
+    return {_with_idle_time(copy, cluster_job): repository for copy, repository in found.items()}
+
+
+async def _list_if_created(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
+    """Like ``list_remote_copies``, but return no snapshots if no job has created the repository."""
+    if outage := _describe_destination_outage(repository.to, await context.list_nodes()):
+        raise FailedPrecondition(f"cannot read {repository.to}: {outage}")
+    try:
+        return await list_remote_copies(context, repository, name)
+    except FailedPrecondition as error:
+        if _MISSING_REPOSITORY not in str(error):
+            raise
+        return []
+
+
+def _with_idle_time(copy: RemoteCopy, cluster_job: Service | None) -> RemoteCopy:
+    saved = cluster_job.job_status.saved if cluster_job and cluster_job.job_status else ()
+    return replace(copy, unchanged_until=saved[-1].at) if saved and copy.snapshot_id.startswith(saved[-1].id) else copy
+
+
+def _open_cluster_repository(source: RecoverySource, name: str) -> Repository:
+    destination = source.destination
+    return Repository(
+        destination.to,
+        jobs.BackupRepository(_name_repository(name), (destination.to,), destination.secrets),
+        destination.image,
+    )
 
 
 def get_former_name(database: Database) -> str:
@@ -350,6 +456,10 @@ async def open_repository(
     ``engine`` selects only the runtime that supplies restic.
     """
     await check_remote_backup(context, remote, "--from")
+    for source in await fetch_cluster_sources(context):
+        to = source.destination.to  # Without the cluster's ID, credentials mean a destination of ``--backup-to``.
+        if remote.to.rstrip("/") in {to, to if remote.secrets else to.rpartition("/")[0]}:
+            return _open_cluster_repository(source, name)
     destination = destinations.parse_destination(remote.to, "--from")
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=False)
     where = await jobs.prepare_destination_args(context, remote.to, destination, given)
@@ -441,16 +551,25 @@ async def download_archive(context: Context, database: Database, volume: str, no
 
     This uses only an admin's settings in the archive's job, and uploads no runtime. Raises FailedPrecondition.
     """
-    if (job := await _find_job(context, database)) is None:
+    job, cluster_job = await _find_job(context, database), await _find_job(context, database, is_cluster=True)
+    found: list[tuple[Service, Repository, list[RemoteCopy]]] = []
+    errors: list[FailedPrecondition] = []
+    for each in filter(None, (job, cluster_job)):
+        to, image = get_job_settings(each.spec).to, each.spec.task.container.image
+        repository = Repository(to, jobs.get_job_repository(each), image)
+        try:
+            listed = await _list_if_created(context, repository, database.name)
+        except FailedPrecondition as error:
+            errors.append(error)
+            continue
+        if copies := [x for x in listed if is_same_instance(x.tags.volume, _get_copied_volume(each))]:
+            found.append((each, repository, copies))
+    if not found:
+        if errors:
+            raise errors[0]
         return False
-    repository = Repository(get_job_settings(job.spec).to, jobs.get_job_repository(job), job.spec.task.container.image)
-    nodes = await context.list_nodes()
-    if outage := _describe_destination_outage(repository.to, nodes):
-        raise FailedPrecondition(f"cannot read {repository.to}: {outage}")
-    listed = await list_remote_copies(context, repository, database.name)
-    if not (copies := [each for each in listed if is_same_instance(each.tags.volume, _get_copied_volume(job))]):
-        return False
-    newest = copies[-1]
+    job, repository, copies = max(found, key=lambda candidate: candidate[2][-1].at)
+    newest, nodes = copies[-1], await context.list_nodes()
     # Under a new name, nothing would show that another disk had other data at the times that this copy covers.
     if not is_only_history(newest, copies):
         raise FailedPrecondition(f"the copies in {repository.to} have several branches")
@@ -468,7 +587,7 @@ async def download_archive(context: Context, database: Database, volume: str, no
 async def move_job(context: Context, database: Database, lost_volume: str) -> None:
     """Replace the job of a lost archive with one for the current archive. It keeps its runtime and destination."""
     known = _list_jobs(await context.client.services.list(), database.name)
-    for job in known:
+    for job in () if await _is_rehearsal(context) else known:
         if _get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
             await _apply_job(context, database, _read_destination(job), known, job.spec.task.container.image)
             with suppress(NotFound):
@@ -491,11 +610,11 @@ async def remove_download(context: Context, volume: str) -> None:
         await restore.remove_when_unused(context, remove)
 
 
-async def _find_job(context: Context, database: Database) -> Service | None:
-    """Return the job of a database's current instance, if the user may run it."""
+async def _find_job(context: Context, database: Database, *, is_cluster: bool = False) -> Service | None:
+    """Return the own job or the cluster job of a database's current instance, if the user may run it."""
     if await context.get_role() is not UserRole.ADMIN:
         return None
-    known = _list_jobs(await context.client.services.list(), database.name)
+    known = _list_jobs(await context.client.services.list(), database.name, is_cluster=is_cluster)
     return next((each for each in reversed(known) if _get_copied_volume(each) == get_backed_up_volume(database)), None)
 
 
@@ -526,15 +645,11 @@ async def _apply_job(
     # A hook needs a running server. The files of a stopped one are consistent.
     has_hook = database.engine is Engine.VALKEY and not database.is_stopped
     hooks = _VALKEY_HOOKS if has_hook else BackupOptions(before="", after="")
-    tags = CopyTags(
-        engine=database.engine,
-        major_version=database.instance.major_version,
-        volume=volume,
+    tags = build_copy_tags(
+        database,
+        read_terms(database, await client.services.list()),
         since=await fetch_cluster_time(context),
-        is_confined=database.is_confined,
-        extensions="+".join(database.extensions),
-        first_volume=next((found.history for each in known if (found := _read_tags(each.spec))), ""),
-        terms=format_terms(read_terms(database, await client.services.list())),
+        history=next((found.history for each in known if (found := _read_tags(each.spec))), ""),
     )
     for job in known:
         if _get_copied_volume(job) == volume and _read_destination(job) == remote:
@@ -612,7 +727,8 @@ async def _choose_valkey_destination(context: Context, database: Database, known
     if not usable:
         raise FailedPrecondition(f"cannot back up {database.name}: no node is available")
     node = min(usable, key=lambda each: (each.id in own, _name_store(each) not in stores, each.name))
-    if node.id in own:
+    files = {x.target.name for each in await context.client.services.list() for x in each.spec.task.container.secrets}
+    if node.id in own and records.RECOVERY_KEY not in files:  # Tasks have that key while cluster backups are enabled.
         report_warning(
             context, f"the backups of {database.name} are on its own host, so they don't survive the loss of that host"
         )
@@ -649,10 +765,10 @@ def _name_repository(database: str) -> str:
     return database + records.DATABASE_REPOSITORY_SUFFIX
 
 
-def _list_jobs(services: Iterable[Service], database: str) -> list[Service]:
+def _list_jobs(services: Iterable[Service], database: str, *, is_cluster: bool = False) -> list[Service]:
     """Return a database's jobs, oldest first. There are several only while one replaces another."""
     found = (job for job, backup in jobs.list_backup_jobs(services) if backup.repository == _name_repository(database))
-    return sorted(found, key=lambda job: job.meta.created_at)
+    return sorted((job for job in found if is_cluster_job(job.spec) == is_cluster), key=lambda job: job.meta.created_at)
 
 
 def _read_destination(job: Service) -> RemoteBackup:

@@ -25,6 +25,7 @@ from swarmbus.features.databases.workflows.remote_backup import (
     cancel_download,
     remove_backups,
     remove_download,
+    report_cluster_copy,
     wait_for_backup,
 )
 from swarmbus.kit.errors import (
@@ -116,6 +117,7 @@ async def _remove(context: Context, removal: Removal, journal: Journal[None]) ->
         if not journal.is_forward_only:
             await check_removal(context, database, force=removal.force)
             await journal.save("deleting the data", None, forward_only=True)
+        await report_cluster_copy(context, database)
         await _remove_services_and_volumes(context, database, keep_volumes=False)
     for each in await list_leftovers(context, removal.name):
         await remove_unless_used(context, each)

@@ -379,7 +379,9 @@ def _describe_remote(
         major_version=tags.major_version,
         is_confined=tags.is_confined,
         extensions=tags.list_extensions(),
-        origin=ArchiveOrigin(archive_volume=tags.volume, at=at) if tags.engine is Engine.POSTGRES else None,
+        origin=ArchiveOrigin(archive_volume=tags.volume, at=copy.limit_time(at))
+        if tags.engine is Engine.POSTGRES
+        else None,
         download=Download(
             repository=repository,
             snapshot_id=copy.snapshot_id,

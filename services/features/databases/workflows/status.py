@@ -37,6 +37,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.volume_availability import describe_unavailability, get_node_display_name
+from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.stored_operations import StoredOperation
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -94,6 +95,8 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
     connections: int | None = None
     """The connections of clients, or None without a current report of them."""
     connections_max: int | None = None
+    has_cluster_backup: bool = False
+    """Whether a job copies the database to the cluster's destination."""
 
 
 class _Cluster(Value, frozen=True, kw_only=True):
@@ -182,6 +185,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         replication=replication,
         connections=connections,
         connections_max=connections_max,
+        has_cluster_backup=_has_cluster_backup(cluster, database, archive),
     )
     warnings = [each.text + (f": {each.remedy}" if each.remedy else "") for each in issues]
     unfinished = describe_unfinished(database, filter(None, map(definitions.read_database, cluster.services)))
@@ -202,6 +206,14 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
     is_started = any(x.force_update and x.copies and x.copies.name == instance.data_volume for x in templates)
     risks = _describe_risks(status, issues, may_have_copy=bool(status.copied_at) or is_unreachable or is_started)
     return msgspec.structs.replace(status, warnings=(*warnings, *risks))
+
+
+def _has_cluster_backup(cluster: _Cluster, database: Database, archive: LocalVolumeEntry | None) -> bool:
+    volume, templates = history.get_backed_up_volume(database), (each.spec.task for each in cluster.services)
+    if jobs := [each for each in templates if each.copies and each.copies.name == volume]:
+        return any(map(is_background_copy, jobs))
+    # A user who is limited to stacks sees only the job's result.
+    return archive is not None and bool(archive.saved_at) and database.remote_backup is None
 
 
 def _list_periods(cluster: _Cluster, database: Database, reported: tuple[Period, ...]) -> tuple[Period, ...]:
@@ -288,12 +300,18 @@ def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have
     if database.expires_at is not None and 0 <= database.expires_at < TIME_MAX:
         yield f"{name} and its data are deleted at {format_timestamp(database.expires_at)}"
     is_reported = any(each.id.endswith(":same-node") for each in issues)
-    if is_archive_with_only_copy(status) and database.remote_backup is None and not is_reported:
+    if (
+        is_archive_with_only_copy(status)
+        and database.remote_backup is None
+        and not (is_reported or status.has_cluster_backup)
+    ):
         yield (
             f"{name} and its backups are both on {status.node}, so they protect against mistakes, but not against the "
             f"loss of that host or its disk: add a node, or run `swarmctl db update {name} --backup-to s3://HOST/BUCKET`"
         )
     is_temporary = database.is_preview or database.expires_at is not None
     lacks_job = any(each.id.endswith(":backup-job") for each in issues)
-    if database.engine is Engine.VALKEY and not (is_temporary or may_have_copy or lacks_job):
+    if database.engine is Engine.VALKEY and not (
+        is_temporary or may_have_copy or lacks_job or status.has_cluster_backup
+    ):
         yield f"{name} has no backup yet: an admin can run `swarmctl db backup {name}`"

@@ -36,6 +36,14 @@ from swarmbus.features.databases.core.archive_manifest import (
     format_lsn,
 )
 from swarmbus.features.databases.core.archive_paths import extend_index
+from swarmbus.features.databases.core.archive_progress import (
+    PROGRESS_FILE,
+    ArchiveProgress,
+    Heartbeat,
+    IdleRun,
+    describe_progress,
+    extend_idle_run,
+)
 from swarmbus.features.databases.core.archive_warnings import LAG_MAX_S, ArchiverState, list_archive_warnings
 from swarmbus.features.databases.programs.archive import storage
 from swarmbus.features.databases.programs.archive.base_backups import take_backup
@@ -43,7 +51,6 @@ from swarmbus.features.databases.programs.archive.files import Archive, LackOfSp
 from swarmbus.features.databases.programs.archive.requests import Caller, RequestListener
 from swarmbus.features.databases.programs.archive.restore import DamagedBackup, RestoredPosition
 from swarmbus.features.databases.programs.archive.restore_check import check_restore
-from swarmbus.features.databases.programs.archive.server_session import Heartbeat
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.programs.archive.wal_stream import WalStream
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT, STATUS_FILE, ArchiverSettings, Program
@@ -113,6 +120,8 @@ class Archiver:
         self._unconfirmed: deque[tuple[float, Heartbeat]] = deque(maxlen=_UNCONFIRMED_MAX)
         """The heartbeats that no survey has found yet, with the times at which they were committed."""
         self._confirmed: Heartbeat | None = None
+        self._idle_run: IdleRun | None = None
+        self._written_progress: ArchiveProgress | None = None
         now = self._clock.monotonic()
         self._confirmed_at = self._streamed_at = self._progressed_at = self._acknowledged_at = now
         self._survey_at = self._durable_at = self._released_at = now
@@ -185,6 +194,7 @@ class Archiver:
             self._discard_positions()
         if self._stream.acknowledged_lsn != acknowledged_lsn:
             self._acknowledged_at = now
+        self._idle_run = extend_idle_run(self._idle_run, self._stream.heartbeat)
         if (heartbeat := self._stream.heartbeat) is not None:
             self._streamed_at = now
             if len(self._unconfirmed) < _UNCONFIRMED_MAX:
@@ -197,6 +207,7 @@ class Archiver:
             self._compress_wal,
             self._prune,
             self._start_jobs,
+            self._write_progress,
             self._reply_to_waiters,
         )
         try:
@@ -214,6 +225,7 @@ class Archiver:
     def _discard_positions(self) -> None:
         """After a failover, the new timeline has other WAL at the positions that the old one reached."""
         self._unconfirmed.clear()
+        self._idle_run = None
         self._confirmed, self._coverage, self._survey_at = None, Coverage(), 0.0
         self._overtaken_jobs |= {job for job in (self._backup, self._test) if job is not None}
         for waiter in list(self._waiters):
@@ -467,6 +479,15 @@ class Archiver:
         if waiter.backup is not None and not self._coverage.has_current_backup:
             return "the server deleted the WAL that the base backup needs"
         return ""
+
+    def _write_progress(self) -> None:
+        progress = describe_progress(self._coverage, self._idle_run, self._confirmed)
+        if progress != self._written_progress:
+            # The file isn't flushed, because a job uploads if it is outdated or malformed.
+            temporary = self._archive.root / f"{PROGRESS_FILE}.new"
+            temporary.write_bytes(msgspec.json.encode(progress))
+            temporary.replace(self._archive.root / PROGRESS_FILE)
+            self._written_progress = progress
 
     def _write_status(self) -> None:
         heartbeat, commit = self._stream.heartbeat, self._coverage.last_commit

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 
 from swarmbus.features.databases.core.archive_manifest import format_lsn
+from swarmbus.features.databases.core.archive_progress import Heartbeat
 from swarmbus.features.databases.core.archive_schedule import RESERVE_BYTES, estimate_test_bytes
 from swarmbus.features.databases.programs.archive.files import Archive, require_free_space
 from swarmbus.features.databases.programs.archive.restore import Restore, RestoredPosition
-from swarmbus.features.databases.programs.archive.server_session import Heartbeat
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import APP_DATABASE, ArchiveOrigin
 from swarmbus.kit.errors import DataLoss, Unavailable

@@ -16,6 +16,7 @@ from typing import Final, Self, TypeVar
 import msgspec
 
 from swarmbus.features.databases.core.archive_manifest import Ancestor
+from swarmbus.features.databases.core.archive_progress import Heartbeat
 from swarmbus.features.databases.core.archive_timelines import RECEIVER_NAME, Source, parse_timeline_history
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import ARCHIVE_SLOT, ARCHIVER_ROLE
@@ -44,16 +45,6 @@ def build_client_variables(settings: ArchiverSettings, password: str) -> dict[st
         "PGSSLMODE": "disable",
         "PGOPTIONS": "-c search_path=pg_catalog,pg_temp -c synchronous_commit=local",
     }
-
-
-class Heartbeat(Value, frozen=True, kw_only=True):
-    """An empty transaction, whose commit makes all earlier times restorable."""
-
-    transaction_id: int
-    lsn: int
-    """A position before the commit."""
-    is_slot_active: bool
-    safe_wal_bytes: int | None
 
 
 class ServerState(Value, frozen=True, kw_only=True):
@@ -155,6 +146,8 @@ class ServerSession:
         # With the message, the transaction has written WAL, so the server flushes and streams its commit immediately.
         return self._query(
             "select json_build_object('transaction_id', pg_current_xact_id()::text::numeric,"
+            " 'oldest_transaction_id', pg_snapshot_xmin(pg_current_snapshot())::text::numeric,"
+            " 'at', extract(epoch from now()),"
             " 'lsn', pg_logical_emit_message(true, 'swarmbus', '') - '0/0',"
             f" 'is_slot_active', exists(select from {_SLOT} and active),"
             f" 'safe_wal_bytes', (select safe_wal_size from {_SLOT}))",

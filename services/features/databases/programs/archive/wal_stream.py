@@ -23,6 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.archive_manifest import Commit, Gap, History, Manifest, format_lsn
+from swarmbus.features.databases.core.archive_progress import Heartbeat
 from swarmbus.features.databases.core.archive_schedule import STREAM_RESERVE_BYTES
 from swarmbus.features.databases.core.archive_timelines import (
     RECEIVER_NAME,
@@ -43,7 +44,6 @@ from swarmbus.features.databases.programs.archive.files import (
 )
 from swarmbus.features.databases.programs.archive.server_session import (
     KEEPALIVES,
-    Heartbeat,
     ServerSession,
     ServerState,
     ServerWal,

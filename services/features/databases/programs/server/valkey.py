@@ -46,12 +46,12 @@ from swarmbus.features.databases.programs.server.volume import (
     stage_data,
 )
 from swarmbus.features.databases.records import APP_ROLE, EmptyOrigin, Engine
-from swarmbus.features.databases.task_contract import CONNECTIONS_FACT, SIZE_FACT, VERSION_FACT
+from swarmbus.features.databases.task_contract import APPEND_DIRECTORY, CONNECTIONS_FACT, SIZE_FACT, VERSION_FACT
 from swarmbus.kit.errors import DataLoss, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
-_MANIFEST: Final = "appendonlydir/appendonly.aof.manifest"
-_CONSISTENT_COPY: Final = "appendonlydir.consistent"
+_MANIFEST: Final = f"{APPEND_DIRECTORY}/appendonly.aof.manifest"
+_CONSISTENT_COPY: Final = f"{APPEND_DIRECTORY}.consistent"
 """The name under which a volume backup looks for a consistent copy."""
 _ADMIN_PASSWORD_FILE: Final = "admin-password"
 _ROTATION_FILE: Final = "rotation"
@@ -94,7 +94,10 @@ def serve_valkey(task: ServerTask, lock: int) -> NoReturn:
         while True:
             try:
                 info = _read_info(task)
-                facts = {VERSION_FACT: info["valkey_version"], SIZE_FACT: str(measure_directory(task.data))}
+                facts = {
+                    VERSION_FACT: info["valkey_version"],
+                    SIZE_FACT: str(measure_directory(task.data / APPEND_DIRECTORY)),
+                }
                 measured = {fact: int(info[field]) for fact, field in _MEASUREMENTS.items()}
                 measured["connections_used"] -= 1  # The request for this information is a client too.
                 facts |= {fact: str(number) for fact, number in measured.items()}

@@ -1,0 +1,138 @@
+"""Supplies the job that copies each database to the cluster's destination, and the age of that copy. Does no I/O.
+
+Invariants:
+
+- An operator's definition supplies no image or command, and selects only a volume that their own service writes.
+- The time of a PostgreSQL copy is that of its data, so a job that copies a stalled archive doesn't make it current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core import definitions, history
+from swarmbus.features.databases.core.remote_copies import build_copy_tags
+from swarmbus.features.databases.core.service_keys import ORIGIN
+from swarmbus.features.databases.records import Database, Engine, Operation
+from swarmbus.features.databases.task_contract import PROGRAM, Program
+from swarmbus.features.volume_backups import records
+from swarmbus.features.volume_backups.core import cluster_jobs
+from swarmbus.features.volume_backups.core.cluster_coverage import STALE_GRACE_S, get_job_coverage
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterBackupsPart, ClusterDestination, ItemCoverage
+from swarmbus.features.volume_backups.core.status import get_backed_up_time, latest_backup_time
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy
+from swarmbus.kit.model.status.remedy import suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
+from swarmbus.kit.state.view import StoreView
+
+_KIND: Final = "database"
+
+
+def _list_claimed_volumes(services: Iterable[Service], pinned: Iterable[VolumeKey]) -> Iterator[VolumeKey]:
+    owned, downloads, mounted = set[str](), set[str](), set[str]()
+    for service in services:
+        if (database := definitions.read_database(service)) is None:
+            mounted.update(definitions.list_mounted_volumes(service.spec))
+            continue
+        owned.update(definitions.list_member_volumes(database.instance))
+        if database.instance.former_generation:
+            owned.update(definitions.list_former_member_volumes(database.instance))
+        downloads.add(definitions.get_download_volume(database.name))
+    owned |= downloads - mounted
+    return (x for x in pinned if not x.engine and (definitions.get_archived_volume(x.name) or x.name) in owned)
+
+
+def _list_permanent(view: StoreView) -> list[tuple[Service, Database]]:
+    """Return the databases that need a copy. If two have one instance during a promotion, the older name counts."""
+    expiring = {(each.group, each.stack) for each in filter(None, map(parse_expiry_record, view.configs.values()))}
+    servers = [(each, found) for each in view.services.values() if (found := definitions.read_database(each))]
+    servers.sort(key=lambda pair: (pair[1].is_confined, pair[1].is_stopped, pair[0].meta.created_at, pair[0].id))
+    chosen: dict[str, tuple[Service, Database]] = {}
+    for server, database in servers:
+        is_expiring = database.expires_at is not None and (database.name, database.stack) in expiring
+        if not (database.is_preview or is_expiring or definitions.is_being_removed(server)):
+            chosen.setdefault(database.instance.data_volume, (server, database))
+    return sorted(chosen.values(), key=lambda pair: pair[1].name)
+
+
+def _is_being_filled(server: Service, database: Database) -> bool:
+    pending = database.unfinished
+    return ORIGIN.is_set(server.spec) or (pending is not None and pending.operation is not Operation.PROMOTE)
+
+
+def _has_own_source(view: StoreView, database: Database) -> bool:
+    """Return whether the volume to copy is proven to be the database's. A server's spec has only its data volume."""
+    if definitions.has_archiver(database) != (database.engine is Engine.POSTGRES):
+        return False
+    if database.engine is Engine.VALKEY or not database.is_confined:
+        return True
+    archiver = view.find_service_by_name(definitions.get_archiver_name(database.name))
+    return archiver is not None and definitions.writes_archive(archiver, database)
+
+
+def _list_jobs(view: StoreView, destination: ClusterDestination) -> Iterator[ServiceSpec]:
+    permanent = _list_permanent(view)
+    servers = [server for server, _ in permanent]
+    for server, database in permanent:
+        if _is_being_filled(server, database) or not _has_own_source(view, database):
+            continue
+        terms = history.read_terms(database, servers)
+        # The server's ID outlasts promotions and recoveries, and unlike the first term, no operator can choose it.
+        tags = build_copy_tags(database, terms, since=terms[-1].since, history=server.id)
+        copy, env = VolumeCopy(name=tags.volume), {records.EXTRA_TAGS: ",".join(tags.format())}
+        cron = cluster_jobs.EVERY_FIVE_MINUTES
+        if database.engine is Engine.POSTGRES:
+            cron, env[records.IS_ARCHIVE] = cluster_jobs.EVERY_MINUTE, "yes"
+        elif not database.is_stopped:
+            # The dump stays until the next one. If the server stops, an ``after`` hook holds the volume for minutes.
+            copy = replace(copy, before=" ".join((*PROGRAM, Program.WRITE_COPY)))
+        repository = database.name + records.DATABASE_REPOSITORY_SUFFIX
+        yield cluster_jobs.build_cluster_job(destination, copy, repository, cron=cron, env=env)
+
+
+def _list_coverage(view: StoreView, now: float) -> Iterator[ItemCoverage]:
+    jobs = cluster_jobs.index_cluster_jobs(view)
+    for server, database in _list_permanent(view):
+        job = jobs.get(VolumeKey(engine="", name=history.get_backed_up_volume(database)))
+        item = get_job_coverage(view, job, _KIND, database.name, now)
+        if job is not None and database.engine is Engine.POSTGRES:
+            item = replace(item, as_of=latest_backup_time(job))
+        if (item.is_warning or not item.problem) and (problem := _describe_lag(view, server, database, job, now)):
+            remedy = suggest("to see the reason, run ", swarmctl("db inspect", database.name))
+            if database.is_stopped:
+                remedy = suggest("run ", swarmctl("db start", database.name))
+            item = replace(item, problem=problem, remedy=remedy, is_warning=False)
+        yield item
+
+
+def _describe_lag(view: StoreView, server: Service, database: Database, job: Service | None, now: float) -> str:
+    """Return why a database's copy lacks data although no run of its job has failed, or an empty string."""
+    name = database.name
+    if job is None:
+        volume = view.find_pinned_volume(VolumeKey(engine="", name=history.get_backed_up_volume(database)))
+        if volume is not None and not volume.missing and _has_own_source(view, database):
+            return ""
+        if _is_being_filled(server, database) or now < server.meta.updated_at + STALE_GRACE_S:
+            return ""
+        return f"database {name} is not copied: its {'archive' if database.engine is Engine.POSTGRES else 'volume'} is missing"
+    if database.engine is Engine.VALKEY or not (as_of := latest_backup_time(job)):
+        return ""
+    wanted_at = get_backed_up_time(view, job)
+    if database.is_stopped:
+        data = view.find_pinned_volume(VolumeKey(engine="", name=database.instance.data_volume))
+        wanted_at = min(wanted_at, 0.0 if data is None else data.held.written_at)
+    # The archiver of a database that has just been started is still catching up.
+    if wanted_at < as_of + STALE_GRACE_S or now < server.meta.updated_at + STALE_GRACE_S:
+        return ""
+    return f"the copy of database {name} ends at {format_timestamp(as_of)}: its archive has no later commit"
+
+
+PART: Final = ClusterBackupsPart(
+    list_claimed_volumes=_list_claimed_volumes, list_jobs=_list_jobs, list_coverage=_list_coverage
+)
