@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
@@ -42,6 +43,21 @@ async def open_temporary_task(
     context: Context, spec: ServiceSpec, action: str
 ) -> AsyncIterator[Callable[[Sequence[str]], Awaitable[bytes]]]:
     """Like ``run_temporary_task``, but yield a function that runs any number of commands."""
+    async with start_temporary_task(context, spec, action) as task_id:
+
+        async def run(command: Sequence[str]) -> bytes:
+            code, out, err = await context.client.exec.run(task_id, command)
+            if code != 0:
+                kind = UnknownCommand if code == _USAGE_EXIT_CODE else FailedPrecondition
+                raise kind(f"cannot {action}: {err.decode(errors='replace').strip().removeprefix('error: ')}")
+            return out
+
+        yield run
+
+
+@asynccontextmanager
+async def start_temporary_task(context: Context, spec: ServiceSpec, action: str) -> AsyncIterator[TaskId]:
+    """Yield a running task with this spec, which only sleeps."""
     client = context.client
     container = replace(spec.task.container, command=_COMMAND, args=())
     spec = replace(spec, task=replace(spec.task, container=container, restart=ONCE))
@@ -52,15 +68,7 @@ async def open_temporary_task(
         running = [each for each in await client.services.tasks(created.id) if each.status.state is TaskState.RUNNING]
         if not running:
             raise FailedPrecondition(f"cannot {action}: the task of {created.name} has exited")
-
-        async def run(command: Sequence[str]) -> bytes:
-            code, out, err = await client.exec.run(running[0].id, command)
-            if code != 0:
-                kind = UnknownCommand if code == _USAGE_EXIT_CODE else FailedPrecondition
-                raise kind(f"cannot {action}: {err.decode(errors='replace').strip().removeprefix('error: ')}")
-            return out
-
-        yield run
+        yield running[0].id
     finally:
         with suppress(NotFound):
             await client.services.remove(created.id)

@@ -10,7 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from swarmbus.dispatcher.shell.controller_part import Controller
@@ -143,19 +143,8 @@ class LeaderRunner(Controller, ABC, Generic[EventT]):
                     await log.changed.wait()
         return log.read(cursor)
 
-    @asynccontextmanager
-    async def _connect(self, user_key: bytes, output: ProgressReporter) -> AsyncIterator[Context]:
-        """Make the current task a client with a user's permissions. An empty key has those of the control socket."""
-        # Most managers never run such work, so they don't load the client.
-        from swarmbus.client.client import Client  # noqa: PLC0415
-        from swarmbus.client.connection import IN_NAME_OF, RUNS_ON_LEADER  # noqa: PLC0415
-        from swarmbus.operations.context import Context  # noqa: PLC0415
-
-        runtime = self._requests.runtime
-        IN_NAME_OF.set(user_key)
-        RUNS_ON_LEADER.set(True)
-        async with Client(self._control_socket, bus=runtime.bus, clock=runtime.clock, ids=runtime.ids) as client:
-            yield Context(client, output, runtime.clock)
+    def _connect(self, user_key: bytes, output: ProgressReporter) -> AbstractAsyncContextManager[Context]:
+        return connect_as_client(self._requests, self._control_socket, user_key, output)
 
     async def _commit(self, build_writes: Callable[[], Sequence[Op]]) -> None:
         """Store writes that are based on the current state. Raises Unavailable if this manager isn't the leader."""
@@ -169,3 +158,20 @@ class LeaderRunner(Controller, ABC, Generic[EventT]):
             return error
         self._log.crash("stored work crashed", error, record=name)
         return Internal(f"the {self._noun} crashed: see the leader's log")
+
+
+@asynccontextmanager
+async def connect_as_client(
+    requests: RequestProcessor, control_socket: str, user_key: bytes = b"", output: ProgressReporter | None = None
+) -> AsyncIterator[Context]:
+    """Make the current task a client with a user's permissions. An empty key has those of the control socket."""
+    # Most managers never run such work, so they don't load the client.
+    from swarmbus.client.client import Client  # noqa: PLC0415
+    from swarmbus.client.connection import IN_NAME_OF, RUNS_ON_LEADER  # noqa: PLC0415
+    from swarmbus.operations.context import CallbackReporter, Context  # noqa: PLC0415
+
+    runtime = requests.runtime
+    IN_NAME_OF.set(user_key)
+    RUNS_ON_LEADER.set(True)
+    async with Client(control_socket, bus=runtime.bus, clock=runtime.clock, ids=runtime.ids) as client:
+        yield Context(client, output or CallbackReporter(None), runtime.clock)

@@ -78,6 +78,8 @@ class UploadStatus(Value, frozen=True, kw_only=True):
     """The time of the content of the last upload, or 0 before the first. It counts as current unless it is failing."""
     digest: str = ""
     """Identifies that content, so that a new leader doesn't upload it again."""
+    pending_since: float = 0.0
+    """When the leader found a change that it hasn't uploaded yet, or 0. Until it has, the copy is only of ``as_of``."""
     error: str = ""
     """The reason that the last attempt failed. Empty if it succeeded."""
     failing_since: float = 0.0
@@ -94,6 +96,10 @@ class Status(Value, frozen=True, kw_only=True):
     images: UploadStatus = UploadStatus()
     missing_images: tuple[str, ...] = ()
     """The needed images that no image store has."""
+    pruning: UploadStatus = UploadStatus()
+    """The daily integrity check of the images, and the deletion of expired data."""
+    unavailable: tuple[str, ...] = ()
+    """The services that the last state records as unavailable."""
     catalog_checked_at: float = 0.0
     recovered_by: str = ""
     """The ID of another cluster that was recovered from this one's backups."""

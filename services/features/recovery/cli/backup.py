@@ -2,4 +2,6 @@
 
 from __future__ import annotations
 
-COMMANDS = ()
+from swarmbus.features.recovery.cli import store_commands
+
+COMMANDS = store_commands.COMMANDS

@@ -131,18 +131,18 @@ class ResticRepository:
         If the destination is a directory on a node, ``port`` is the local port that routes to that node's backup
         server. With ``RECOVERY_KEY``, the directory's name is derived from that key, unless ``hides_name`` is false.
         """
-        self.name = self._directory_name = name
+        self.name = self.directory_name = name
         self._secrets = Path(environment.get("SWARMBUS_SECRETS_DIR", "/nonexistent"))
         self.is_cluster = (self._secrets / records.RECOVERY_KEY).exists()
         """Whether the repository is at the cluster's destination."""
         key_file = self._secrets / (records.RECOVERY_KEY if self.is_cluster else records.KEY)
         if self.is_cluster and hides_name:
             digest = hmac.digest(key_file.read_bytes().strip(), f"repository:{name}".encode(), "sha256")
-            self._directory_name = digest[:16].hex()
+            self.directory_name = digest[:16].hex()
         self.own_tag = environment.get(records.RETENTION_TAG, "")
         self._extra_tags = environment.get(records.EXTRA_TAGS, "").split(",")
         self.series = find_tag_value(self._extra_tags, records.SERIES_TAG_PREFIX)
-        self.destination_id = hashlib.sha256(f"{where}/{self._directory_name}".encode()).hexdigest()[:TOKEN_LENGTH]
+        self.destination_id = hashlib.sha256(f"{where}/{self.directory_name}".encode()).hexdigest()[:TOKEN_LENGTH]
         self.is_archive = records.IS_ARCHIVE in environment
         runtime = environment.get(f"SWARMBUS_RUNTIME_{records.RESTIC_RUNTIME.upper()}")
         self._restic = f"{runtime}/bin/restic" if runtime else "restic"
@@ -162,7 +162,7 @@ class ResticRepository:
             self._environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{runtime}/bin"
             if not any(any(Path(each).glob("*")) for each in _CERTIFICATE_DIRECTORIES):
                 self._environment.setdefault("SSL_CERT_FILE", f"{runtime}/ssl/cacert.pem")
-        self._seen = self._cache / f"{self._directory_name}.repository"
+        self._seen = self._cache / f"{self.directory_name}.repository"
         """A local file that stores the destination at which the repository was last opened, to detect a missing
         repository.
         """
@@ -172,7 +172,7 @@ class ResticRepository:
         self._is_bucket = False
         self._hint = ""
         self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
-        self._check_record = self._cache / f"{self._directory_name}.check"
+        self._check_record = self._cache / f"{self.directory_name}.check"
         self.upload_record = self._cache / f"{self.destination_id}.upload"
         self._marker_host = f"{name}:markers"
         self._stall_s = stall_s
@@ -180,12 +180,12 @@ class ResticRepository:
     def _build_repository_url(self, destination: Destination, port: int | None) -> str:
         if isinstance(destination, NodeDestination):
             password = (self._secrets / records.BACKUP_SERVER_SECRET).read_text().strip()
-            return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self._directory_name}/"
+            return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self.directory_name}/"
         if isinstance(destination, SftpDestination):
             self._options = ("-o", f"sftp.command={self._build_ssh_command(destination)}")
         else:
             destination = self._resolve_s3(destination)
-        return format_restic_repository(destination, self._directory_name)
+        return format_restic_repository(destination, self.directory_name)
 
     def _resolve_s3(self, destination: S3Destination) -> S3Destination:
         """Decide whether ``s3://NAME/PATH`` names a host or a bucket. A host of that name takes precedence.

@@ -1,0 +1,47 @@
+"""Internal subcommands that run in the task of the state store."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.parser import CommandParser
+
+
+async def _run_request(_context: Context, _flags: argparse.Namespace) -> None:
+    from swarmbus.features.recovery.programs.requests import run_request  # noqa: PLC0415 - only for this subcommand
+
+    sys.stdout.buffer.write(run_request(sys.stdin.buffer.read()))
+    sys.stdout.buffer.flush()
+
+
+def _add_blob_arguments(parser: CommandParser) -> None:
+    parser.add_argument("directory", metavar="DIRECTORY", help="directory with the list of blobs")
+
+
+async def _write_blobs(_: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.recovery.programs.images import write_blobs  # noqa: PLC0415 - only for this subcommand
+
+    write_blobs(Path(flags.directory), sys.stdout.buffer)
+
+
+COMMANDS = (
+    Command(
+        name="run-request",
+        summary="read or write the backups of the cluster state and images",
+        run=_run_request,
+        needs_node=False,
+        is_internal=True,
+    ),
+    Command(
+        name="read-blobs",
+        summary="print image blobs for a backup",
+        arguments=_add_blob_arguments,
+        run=_write_blobs,
+        needs_node=False,
+        is_internal=True,
+    ),
+)

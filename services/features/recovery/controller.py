@@ -1,0 +1,135 @@
+"""Serves the requests of cluster backups, and uploads the state and images while this manager is the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
+from swarmbus.dispatcher.shell.leader_runner import connect_as_client
+from swarmbus.features.recovery.core.settings import (
+    find_resource,
+    find_settings,
+    get_status,
+    read_destination,
+    read_master_key,
+)
+from swarmbus.features.recovery.core.state_capture import capture_state
+from swarmbus.features.recovery.handlers import register_handlers
+from swarmbus.features.recovery.records import SETTINGS_NAME, STATUS_NAME, Mode, Settings, Status, encode_record
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.objects import Resource, Secret
+from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.store.replica import ChangeBatch
+
+if TYPE_CHECKING:
+    from swarmbus.features.recovery.workflows.uploader import Uploader
+
+CHECK_INTERVAL_S: Final = 2.0
+CHECK_INTERVAL_MAX_S: Final = 15.0
+_CPU_SHARE: Final = 0.01
+"""A large cluster is checked less often, so that the checks take about this share of the event loop's time."""
+_CRASH_PAUSE_S: Final = 60.0
+_log = Log("recovery")
+
+
+class _Target(NamedTuple):
+    settings: Settings
+    destination: ClusterDestination
+    master_key: str
+
+
+class StateUploadController(Controller):
+    def __init__(self, dependencies: ControllerDependencies) -> None:
+        self._requests = dependencies.requests
+        self._control_socket = dependencies.settings.control_socket
+        self._target_changed = asyncio.Event()
+        dependencies.replica.add_listener(self._on_store_changes)
+        register_handlers(dependencies.requests)
+
+    def _on_store_changes(self, batch: ChangeBatch) -> None:
+        changed = (event.object for event in batch.events)
+        if batch.reset or any(
+            isinstance(x, Secret) or (isinstance(x, Resource) and x.name == SETTINGS_NAME) for x in changed
+        ):
+            self._target_changed.set()
+
+    def _find_target(self) -> _Target | None:
+        state = self._requests.state
+        settings = find_settings(state)
+        if settings is not None and settings.mode is Mode.ENABLED and settings.cluster_id in state.clusters:
+            with suppress(FailedPrecondition):  # The status reports a missing secret.
+                return _Target(settings, read_destination(state, settings), read_master_key(state, settings))
+        return None
+
+    async def run_as_leader(self) -> None:
+        while True:
+            async with TaskOwner("cluster backups") as owner:  # Its exit cancels an upload to the previous target.
+                if (target := self._find_target()) is not None:
+                    owner.spawn("uploads", self._supervise_uploads(target))
+                while self._find_target() == target:
+                    await self._target_changed.wait()
+                    self._target_changed.clear()
+
+    async def _supervise_uploads(self, target: _Target) -> None:
+        while True:
+            try:
+                await self._upload_forever(target)
+            except Exception as error:
+                if (
+                    task := asyncio.current_task()
+                ) and task.cancelling():  # A failed cleanup has hidden the cancellation.
+                    raise asyncio.CancelledError from error
+                # A bug must not stop every leader in turn, and the last copy must not pass for a current one.
+                _log.crash("state upload crashed", error)
+                status = get_status(self._requests.state, target.settings)
+                since = status.state.failing_since or self._requests.now()
+                failed = replace(status.state, error="the upload crashed: see the leader's log", failing_since=since)
+                with suppress(SwarmError):
+                    await self._store_status(replace(status, state=failed))
+            await asyncio.sleep(_CRASH_PAUSE_S)
+
+    async def _upload_forever(self, target: _Target) -> None:
+        requests, clock = self._requests, self._requests.runtime.clock
+        uploader_type = await asyncio.to_thread(_load_uploader)
+        async with connect_as_client(requests, self._control_socket) as context:
+            uploader = uploader_type(context, *target, get_status(requests.state, target.settings), self._store_status)
+            while True:
+                pause_s = CHECK_INTERVAL_S
+                try:
+                    await requests.readable(stale=False)  # A deposed leader must not upload an old state as the newest.
+                    if (copies := requests.leader.get_image_copies()) is not None:
+                        started_at = clock.monotonic()
+                        captured = capture_state(requests.state, copies.index, requests.now())
+                        pause_s = max(pause_s, min((clock.monotonic() - started_at) / _CPU_SHARE, CHECK_INTERVAL_MAX_S))
+                        await uploader.upload_changes(captured)
+                except SwarmError as error:
+                    _log.warning("failed to update the status of cluster backups", error=str(error))
+                await asyncio.sleep(pause_s)
+
+    async def _store_status(self, status: Status) -> None:
+        """Write the status if it has changed. After a conflict, the uploader's next check writes it again."""
+        requests, spec = self._requests, encode_record(status)
+        old = find_resource(requests.state, STATUS_NAME)
+        if old is None:
+            new = Resource(id=ResourceId(requests.runtime.ids.new("resource")), spec=spec)
+            await requests.commit((create(new),), "cluster backups")
+        elif old.spec != spec:
+            await requests.commit((build_update_op(replace(old, spec=spec), base=old.meta.version),), "cluster backups")
+
+
+def _load_uploader() -> type[Uploader]:
+    # Only a leader with backups needs the client, whose import takes long enough to delay heartbeats.
+    from swarmbus.features.recovery.workflows.uploader import Uploader  # noqa: PLC0415
+
+    return Uploader
+
+
+PART: Final = ControllerPart(start=StateUploadController)

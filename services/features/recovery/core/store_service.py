@@ -1,0 +1,125 @@
+"""Defines the state store: its service, and the requests that the leader runs in its task.
+
+A request is the input of ``RUN_REQUEST``, and a ``StoreReply`` is its output. Both are msgpack, so that a truncated one
+is invalid. The task can run on a worker, so the leader trusts only the signed and encrypted parts of a reply.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmbus.features.recovery.system_tasks import StateStoreTask
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.stored_operations import StoredError
+from swarmbus.kit.model.task_declarations import declare_system_task
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+
+STORE_SERVICE: Final = "backup-state"
+RUN_REQUEST: Final = ("swarmctl", "backup", "run-request")
+READ_BLOBS: Final = ("swarmctl", "backup", "read-blobs")
+_IDLE: Final = ("sleep", str(2**31 - 1))
+
+
+def build_store_service(destination: ClusterDestination) -> ServiceSpec:
+    """Return the state store's spec. The caller can change its name."""
+    container = ContainerSpec(image=destination.image, command=_IDLE, isolation="none", secrets=destination.secrets)
+    spec = ServiceSpec(
+        annotations=Annotations(name=STORE_SERVICE), task=TaskSpec(driver="process", container=container)
+    )
+    return declare_system_task(spec, StateStoreTask())
+
+
+def is_store_service(spec: ServiceSpec) -> bool:
+    return isinstance(classify_system_task(spec), StateStoreTask)
+
+
+class StoreRequest(Value, frozen=True, kw_only=True, tag=True):
+    to: str
+    """``DESTINATION/CLUSTER_ID``."""
+
+
+class Probe(StoreRequest, frozen=True, kw_only=True):
+    """Verify that the cluster can write, and return the catalog's ``records``."""
+
+
+class ReadCatalog(StoreRequest, frozen=True, kw_only=True):
+    """Return the catalog's ``records``."""
+
+
+class AddToCatalog(StoreRequest, frozen=True, kw_only=True):
+    record: bytes
+
+
+class ListStates(StoreRequest, frozen=True, kw_only=True):
+    """Return the ``records`` of the states."""
+
+
+class SaveState(StoreRequest, frozen=True, kw_only=True):
+    record: bytes
+    content: bytes
+    images: tuple[str, ...]
+    """The images to keep for as long as this state."""
+
+
+class ReadState(StoreRequest, frozen=True, kw_only=True):
+    """Return a state's ``content``."""
+
+    snapshot_id: str
+
+
+class SaveImages(StoreRequest, frozen=True, kw_only=True):
+    """Upload the images that the destination lacks, and return the ``problems`` of those that can't be read."""
+
+    images: tuple[str, ...]
+    skipped: tuple[str, ...] = ()
+    """The images to report without searching the nodes for them again."""
+
+
+class MeasureImages(StoreRequest, frozen=True, kw_only=True):
+    """Return the ``sizes`` of the images that the destination has."""
+
+    images: tuple[str, ...]
+
+
+class RestoreImages(StoreRequest, frozen=True, kw_only=True):
+    """Write images to this node's stores, and return the ``problems`` of those that remain incomplete."""
+
+    images: tuple[str, ...]
+
+
+class Prune(StoreRequest, frozen=True, kw_only=True):
+    """Check a sample of the images, and delete the data that neither a state nor one of ``images`` needs."""
+
+    images: tuple[str, ...]
+
+
+class StoreReply(Value, frozen=True, kw_only=True):
+    error: StoredError | None = None
+    is_unreachable: bool = False
+    """Whether the error is about the destination's address or credentials."""
+    records: dict[str, bytes] = {}
+    """Signed records, by snapshot ID."""
+    is_partial: bool = False
+    """Whether a snapshot is unreadable, so that a record may be missing."""
+    was_empty: bool = False
+    """Whether a saved state is the first in its repository."""
+    content: bytes = b""
+    sizes: dict[str, int] = {}
+    """The bytes that each image adds to the images before it."""
+    problems: dict[str, str] = {}
+
+
+AnyStoreRequest = (
+    Probe
+    | ReadCatalog
+    | AddToCatalog
+    | ListStates
+    | SaveState
+    | ReadState
+    | SaveImages
+    | MeasureImages
+    | RestoreImages
+    | Prune
+)

@@ -1,0 +1,1 @@
+"""The programs that store the cluster state and images, in the task of the state store."""

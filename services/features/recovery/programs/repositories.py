@@ -1,0 +1,78 @@
+"""Lists the repositories of the state store, and stores values in the tags of their snapshots.
+
+One listing returns all tags, while each file would take another start of restic.
+"""
+
+from __future__ import annotations
+
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from typing import Final, TypeVar
+
+import msgspec
+
+from swarmbus.features.volume_backups.core.branches import Snapshot
+from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.programs.restic import ResticRepository
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied, Unavailable
+from swarmbus.kit.model.value import Value
+
+CATALOG: Final = "swarmbus-catalog"
+STATES: Final = "swarmbus:states"
+IMAGES: Final = "swarmbus:images"
+"""The colon separates these names from those of volumes."""
+FILE_NAME: Final = "content"
+"""The only file in each snapshot."""
+_TAG_PREFIX: Final = "swarmbus-value-"
+_TAG_LENGTH: Final = 60_000
+"""Linux limits an argument to 128 KiB."""
+_VALUE_BYTES_MAX: Final = 16 << 20
+ValueT = TypeVar("ValueT", bound=Value)
+
+
+def list_snapshots(repository: ResticRepository) -> Listing:
+    """Return a listing, which is empty if there is no repository. Raises Unavailable, PermissionDenied, or DataLoss."""
+    listing = repository.read_listing()
+    match listing.failure:
+        case None | ListingFailure.NO_REPOSITORY:
+            return listing
+        case ListingFailure.UNREACHABLE:
+            raise Unavailable(listing.message)
+        case ListingFailure.REJECTED_CREDENTIALS:
+            raise PermissionDenied(listing.message)
+        case ListingFailure.WRONG_KEY if repository.name == CATALOG:
+            raise FailedPrecondition(
+                "the destination has the backups of another recovery kit: use that kit, or another destination"
+            )
+        case _:
+            raise (FailedPrecondition if repository.name == CATALOG else DataLoss)(listing.message)
+
+
+def open_for_writing(repository: ResticRepository) -> Listing:
+    """Like ``list_snapshots``, but create a missing repository."""
+    listing = list_snapshots(repository)
+    if listing.failure is not None:
+        repository.open()
+    return listing
+
+
+def add_snapshot(repository: ResticRepository, value: Value, *command: str) -> None:
+    """Store a command's output, with a value. If the command fails or is killed, restic stores no snapshot."""
+    source = ("--stdin-filename", FILE_NAME, "--stdin-from-command", "--", *command)
+    repository.run("backup", "--json", "--force", "--host", repository.name, *_format_tags(value), *source)
+
+
+def _format_tags(value: Value) -> Iterator[str]:
+    text = b64encode(zlib.compress(msgspec.msgpack.encode(value))).decode()
+    for start in range(0, len(text), _TAG_LENGTH):
+        yield f"--tag={_TAG_PREFIX}{start:08}={text[start : start + _TAG_LENGTH]}"
+
+
+def read_value(snapshot: Snapshot, kind: type[ValueT]) -> ValueT | None:
+    """Return a snapshot's value, or None if it has no valid one."""
+    text = "".join(each.partition("=")[2] for each in sorted(snapshot.tags or ()) if each.startswith(_TAG_PREFIX))
+    try:
+        return msgspec.msgpack.decode(zlib.decompressobj().decompress(b64decode(text), _VALUE_BYTES_MAX), type=kind)
+    except (ValueError, zlib.error, msgspec.DecodeError):
+        return None

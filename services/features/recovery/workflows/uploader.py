@@ -1,0 +1,170 @@
+"""Keeps the destination's copy of the cluster state and images current, for one leader and one destination.
+
+Invariants:
+
+- Images are uploaded before the state that needs them, but their failure doesn't block the state.
+- The status counts the first state only once the catalog lists the cluster, because a recovery starts there.
+- The status decides what is due, so a new leader neither loses nor repeats an upload.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from swarmbus.features.recovery.core.state_capture import REFRESH_S, CapturedState, has_elapsed, is_state_due
+from swarmbus.features.recovery.core.store_service import Prune, SaveImages
+from swarmbus.features.recovery.records import Settings, Status, UploadStatus
+from swarmbus.features.recovery.workflows import state_store
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.stored_operations import limit_text
+from swarmbus.operations.context import Context
+
+RETRY_S: Final = 10.0
+RETRY_MAX_S: Final = 120.0
+SLOW_RETRY_MAX_S: Final = 3600.0
+"""Replaces ``RETRY_MAX_S`` for work that is expensive, and unlikely to succeed without an admin."""
+MISSING_IMAGES_MAX: Final = 100
+_Step = Literal["images", "state", "pruning"]
+_TIMEOUTS_S: Final = {"images": 12 * 3600.0, "state": 1800.0, "pruning": 3600.0}
+
+
+class Uploader:
+    def __init__(
+        self,
+        context: Context,
+        settings: Settings,
+        destination: ClusterDestination,
+        master_key: str,
+        status: Status,
+        store_status: Callable[[Status], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._settings = settings
+        self._destination = destination
+        self._key = master_key
+        self._status = status
+        self._store_status = store_status
+        self._digest = (-1, "")
+        """The version of the store that was last examined, and its digest."""
+        self._retries: dict[str, tuple[float, float]] = {}
+        """For work that has failed, the monotonic time of its next attempt, and the delay before that."""
+        self._unreadable: frozenset[str] = frozenset()
+        self._has_read_catalog = False
+
+    async def upload_changes(self, captured: CapturedState) -> None:
+        """Do the work that is due for the cluster's current state, and record its outcome in the status."""
+        if self._digest[0] != captured.version:
+            self._digest = captured.version, await asyncio.to_thread(captured.compute_digest, self._key)
+        now, status = captured.details.at, self._status
+        images = _mark_pending(status.images, _digest_images(captured), now)
+        await self._update(state=_mark_pending(status.state, self._digest[1], now), images=images)
+        if (
+            images.pending_since
+            or images.error
+            or has_elapsed(images.as_of, REFRESH_S, now)
+            or (status.missing_images and self._may_retry("missing images"))
+        ):
+            await self._attempt("images", self._save_images, captured)
+        if is_state_due(self._status, captured.details):
+            await self._attempt("state", self._save_state, captured)
+        elif not self._has_read_catalog:  # A cluster that returns after its loss must report that it was recovered.
+            await self._attempt("state", self._check_catalog, captured)
+        elif not self._status.state.pending_since and has_elapsed(self._status.pruning.as_of, REFRESH_S, now):
+            await self._attempt("pruning", self._prune, captured)
+
+    async def _attempt(
+        self, step: _Step, work: Callable[[CapturedState], Awaitable[None]], captured: CapturedState
+    ) -> None:
+        if not self._may_retry(step):
+            return
+        try:
+            async with asyncio.timeout(_TIMEOUTS_S[step]):
+                await work(captured)
+        except (SwarmError, TimeoutError) as error:
+            self._postpone(step, SLOW_RETRY_MAX_S if step == "pruning" else RETRY_MAX_S)
+            last: UploadStatus = getattr(self._status, step)
+            failed = replace(
+                last,
+                error=limit_text(str(error)) or "timed out",
+                failing_since=last.failing_since or captured.details.at,
+                is_unreachable=isinstance(error, state_store.DestinationUnreachable | state_store.CredentialsRejected),
+            )
+            await self._update(**{str(step): failed})
+        else:
+            self._retries.pop(step, None)
+
+    def _may_retry(self, work: str) -> bool:
+        return work not in self._retries or self._context.clock.monotonic() >= self._retries[work][0]
+
+    def _postpone(self, work: str, delay_max_s: float) -> None:
+        delay_s = min(2 * self._retries[work][1], delay_max_s) if work in self._retries else RETRY_S
+        self._retries[work] = self._context.clock.monotonic() + delay_s, delay_s
+
+    async def _update(self, **changes: object) -> None:
+        self._status = replace(self._status, **changes)
+        await self._store_status(self._status)
+
+    async def _save_images(self, captured: CapturedState) -> None:
+        details, is_retry = captured.details, self._may_retry("missing images")
+        # The search for a lost image takes many seconds, which must not delay every state.
+        skipped = self._unreadable & captured.optional_images if is_retry else self._unreadable
+        request = SaveImages(to=self._destination.to, images=details.images, skipped=tuple(sorted(skipped)))
+        problems = (await state_store.run_request(self._context, self._destination, request)).problems
+        missing = tuple(each for each in details.images if each in problems and each not in captured.optional_images)
+        if not missing or not self._unreadable.issuperset(missing):
+            self._retries.pop("missing images", None)
+        if missing and self._may_retry("missing images"):
+            self._postpone("missing images", 5 * RETRY_MAX_S)
+        self._unreadable = frozenset(problems)
+        saved = UploadStatus(as_of=details.at, digest=_digest_images(captured))
+        await self._update(images=saved, missing_images=missing[:MISSING_IMAGES_MAX])
+
+    async def _save_state(self, captured: CapturedState) -> None:
+        details, status = captured.details, self._status
+        parts = await asyncio.to_thread(captured.build_parts)
+        is_first = await state_store.save_state(self._context, self._destination, parts, details, self._key)
+        if is_first and status.state.as_of:  # The destination was emptied, so the images are gone too.
+            await self._update(images=UploadStatus())
+        is_checked = self._has_read_catalog and not has_elapsed(status.catalog_checked_at, REFRESH_S, details.at)
+        if is_first or status.state.error or not is_checked:
+            await self._check_catalog(captured)
+        await self._update(
+            state=UploadStatus(as_of=details.at, digest=self._digest[1]),
+            unavailable=details.unavailable,
+            pruning=status.pruning if status.pruning.as_of else UploadStatus(as_of=details.at),
+        )
+
+    async def _check_catalog(self, captured: CapturedState) -> None:
+        predecessors = [each.cluster_id for each in self._settings.predecessors]
+        recovered_by = await state_store.register_cluster(
+            self._context, self._destination, captured.details.cluster_id, predecessors, self._key
+        )
+        self._has_read_catalog = True
+        await self._update(catalog_checked_at=captured.details.at, recovered_by=recovered_by)
+
+    async def _prune(self, captured: CapturedState) -> None:
+        if self._status.pruning.error:  # An admin may have removed a damaged repository since.
+            await self._save_images(captured)
+            await self._save_state(captured)
+        request = Prune(to=self._destination.to, images=captured.details.images)
+        await state_store.run_request(self._context, self._destination, request)
+        await self._update(pruning=UploadStatus(as_of=captured.details.at))
+
+
+def _digest_images(captured: CapturedState) -> str:
+    images = sorted((each, each in captured.optional_images) for each in captured.details.images)
+    return hashlib.sha256(repr(images).encode()).hexdigest()
+
+
+def _mark_pending(last: UploadStatus, digest: str, now: float) -> UploadStatus:
+    """Record that an upload is needed.
+
+    That remains so if the change is undone, because a previous leader may have uploaded the change without recording it.
+    """
+    return last if last.pending_since or last.digest == digest else replace(last, pending_since=now)
