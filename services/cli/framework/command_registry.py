@@ -155,7 +155,7 @@ _CORE_GROUPS = (
     CommandGroup(name="events", summary="stream cluster events", section="inspect"),
     CommandGroup(name="node", summary="manage nodes", section="cluster"),
     CommandGroup(name="cluster", summary="manage cluster settings and join tokens", section="cluster"),
-    CommandGroup(name="backup", summary="back up or restore the cluster state", section="cluster"),
+    CommandGroup(name="backup", summary="back up or recover the cluster", section="cluster"),
     CommandGroup(name="user", summary="manage users for remote access", section="cluster"),
     CommandGroup(name="context", summary="manage connections to remote clusters", section="cluster"),
     CommandGroup(name="attach", summary="attach to a task's main process"),

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
+from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call
+from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
+
+STATE_KIND, IMAGES_KIND = "state", "images"
 
 
 class KitSecretsRequest(Value, frozen=True, kw_only=True):
@@ -21,6 +24,48 @@ class KitSecrets(Value, frozen=True, kw_only=True):
     """The values of the requested secrets that exist, by name. The value of an external secret is empty."""
 
 
+class BackedUpItem(Value, frozen=True, kw_only=True):
+    """The copy of the state, the images, a volume, or a database."""
+
+    kind: str
+    name: str
+    as_of: float = 0.0
+    """The time up to which the copy has the data, or 0 if there is no copy."""
+    problem: str = ""
+    is_warning: bool = False
+    """Whether the copy is current despite the problem, which is then also a gap."""
+    remedy: str = ""
+    commands: tuple[SuggestedCommand, ...] = ()
+
+    @property
+    def is_failing(self) -> bool:
+        return bool(self.problem) and not self.is_warning
+
+    @property
+    def title(self) -> str:
+        return f"the {self.kind}" if self.kind in {STATE_KIND, IMAGES_KIND} else f"{self.kind} {self.name}"
+
+
+class BackupGap(Value, frozen=True, kw_only=True):
+    """Something that a recovery may not restore."""
+
+    kind: str
+    name: str
+    problem: str
+    remedy: str = ""
+    commands: tuple[SuggestedCommand, ...] = ()
+
+
+class BackupReport(Value, frozen=True, kw_only=True):
+    """The coverage of the cluster's backups."""
+
+    mode: str
+    at: float
+    items: tuple[BackedUpItem, ...] = ()
+    gaps: tuple[BackupGap, ...] = ()
+
+
+GET_REPORT = declare_leader_call("recovery.get_report", Empty, BackupReport, Owner.DISPATCHER, MANAGERS)
 READ_KIT_SECRETS = declare_leader_call(
     "recovery.read_kit_secrets", KitSecretsRequest, KitSecrets, Owner.DISPATCHER, MANAGERS
 )

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from swarmbus.features.recovery.messages import READ_KIT_SECRETS
+from swarmbus.features.recovery.messages import GET_REPORT, READ_KIT_SECRETS
 from swarmbus.kit.messages.methods_part import FeatureMethod, MethodsPart
 from swarmbus.kit.model.security.users import UserRole
 
-PART = MethodsPart(methods=(FeatureMethod(call=READ_KIT_SECRETS, role=UserRole.ADMIN),))
+PART = MethodsPart(
+    methods=(
+        FeatureMethod(call=GET_REPORT, role=UserRole.VIEWER),
+        FeatureMethod(call=READ_KIT_SECRETS, role=UserRole.ADMIN),
+    )
+)

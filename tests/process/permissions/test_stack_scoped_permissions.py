@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from swarmbus import BlockingClient, Client
 from swarmbus.client.credential import Credential, save_credential
 from swarmbus.features.alerts import messages as alerts
+from swarmbus.features.recovery import messages as recovery
 from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
@@ -440,6 +441,8 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     ],
     quotas.SET_QUOTA.name: lambda _: [quotas.SetQuotaRequest(quota=Quota(stack="site", limits=QuotaLimits(tasks=1)))],
     quotas.REMOVE_QUOTA.name: lambda _: [quotas.RemoveQuotaRequest(stack="prod*")],
+    recovery.GET_REPORT.name: lambda _: [Empty()],
+    recovery.READ_KIT_SECRETS.name: lambda _: [recovery.KitSecretsRequest()],
     alerts.TRY.name: lambda _: [alerts.TryAlertRequest(name="x")],
     identity.UNLOCK_KEY.name: lambda _: [identity.UnlockKeyRequest()],
 }

@@ -28,6 +28,7 @@ COMMANDS = {
     "swarm_migration": ("commands", "import"),
     "databases": ("commands", "db"),
     "dashboard_access": ("commands", "dashboard"),
+    "recovery": ("backup", "enable"),
 }
 """For each feature, a help topic and one of the feature's commands that it lists."""
 IMPORT_EVERYTHING = """
@@ -36,7 +37,7 @@ package = pathlib.Path(swarmbus.__file__).parent
 for path in package.rglob("*.py"):
     name = ".".join(("swarmbus", *path.relative_to(package).with_suffix("").parts)).removesuffix(".__init__")
     # Patroni's plugin runs in a database's runtime, which has packages that nodes lack.
-    if path.stem not in {"__main__", "begin"} and path.parent.name != "plugin" and not name.startswith(sys.argv[1]):
+    if path.stem not in {"__main__", "begin"} and path.parent.name != "plugin" and not name.startswith(tuple(sys.argv[1:])):
         importlib.import_module(name)
 print(package.parent)
 """
@@ -56,10 +57,10 @@ def copy_without(directory: Path, *features: str) -> Path:
 def test_modules_and_help_load_without_feature(feature: str, tmp_path: Path) -> None:
     source = copy_without(tmp_path / "source", feature)
     # Other features deploy through releases, so only the core must import without that one.
-    skipped = "swarmbus.features." if feature == "releases" else f"swarmbus.features.{feature}"
-    if feature == "volume_backups":  # The remote copies of databases are volume backups.
-        skipped = "swarmbus.features.databases"
-    assert run_release(source, sys.executable, "-P", "-c", IMPORT_EVERYTHING, skipped).strip() == str(source)
+    skipped = ["swarmbus.features." if feature == "releases" else f"swarmbus.features.{feature}"]
+    if feature == "volume_backups":  # The remote copies of databases and clusters are volume backups.
+        skipped = ["swarmbus.features.databases", "swarmbus.features.recovery"]
+    assert run_release(source, sys.executable, "-P", "-c", IMPORT_EVERYTHING, *skipped).strip() == str(source)
     topic, command = COMMANDS[feature]
     assert f"  {command}  " in run_release(ROOT, *SWARMCTL, "help", topic)
     assert f"  {command}  " not in run_release(source, *SWARMCTL, "help", topic)

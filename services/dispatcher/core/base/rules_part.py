@@ -56,6 +56,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether a superseded version is still needed. It is called again after a resource changes."""
     restore_object: Callable[[Object, float], Object] = lambda obj, now: obj
     """Returns the version to store for an object of a cluster backup: a service, or a type without a rule in the core."""
+    check_secret_change: Callable[[StoreView, Secret], None] = lambda view, secret: None
+    """Raises a SwarmError if a secret must not be rotated or removed, even by an admin."""
     is_only_own_change: Callable[[ServiceSpec, ServiceSpec], bool] = lambda old, new: False
     """Returns whether an update changes only the feature's own settings, so that it doesn't rerun a job."""
     replaces_broken_version: Callable[[StoreView, Service], bool] = lambda view, service: False

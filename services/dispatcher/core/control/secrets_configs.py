@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.base.results import (
     check_version,
     derive_object_id,
 )
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_stack_history
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
@@ -35,11 +35,12 @@ from swarmbus.dispatcher.core.versions.secret_rotation import (
 )
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates
 from swarmbus.kit.errors import Dependents, Details, FailedPrecondition, InvalidArgument, Problem, reject
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
-from swarmbus.kit.model.objects import Service, Task, UpdateStatus
+from swarmbus.kit.model.objects import Config, Secret, Service, Task, UpdateStatus
 from swarmbus.kit.model.retained_objects import check_label_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
@@ -125,6 +126,7 @@ def update_secret_or_config(
 def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT], object_id: str) -> RequestResult:
     """Return the writes that remove all versions of a secret or config. Rejected while a service uses any version."""
     payload = find_secret_or_config(view, kind, object_id)
+    _check_feature_rules(view, payload)
     versions = list_versions(view, kind, payload)
     ids: set[str] = {each.id for each in versions}
     name = payload.name.lower()
@@ -142,6 +144,12 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
         problem = Problem(path=kind.noun, reason=f"is used by {listed}", value=payload.name, hint=hint)
         raise InvalidArgument(str(problem), Details(problems=(problem,), dependents=dependents))
     return RequestResult(ops=tuple(build_remove_op(each) for each in versions), obj=payload)
+
+
+def _check_feature_rules(view: StoreView, payload: Secret | Config) -> None:
+    if isinstance(payload, Secret):
+        for part in load_parts(RulesPart):
+            part.check_secret_change(view, payload)
 
 
 def _is_used_by_service(view: StoreView, kind: SecretOrConfigKind[PayloadT], service: Service, ids: set[str]) -> bool:
@@ -172,6 +180,7 @@ def rotate_secret_or_config(
         users = [each for each in view.services.values() if version_id in kind.used_by(each.spec)]
         return RequestResult(obj=known), tuple(sorted(each.name for each in users))
     old = find_secret_or_config(view, kind, object_id)
+    _check_feature_rules(view, old)
     labels = without_rejected_fingerprint(old.spec.annotations.labels, data)
     spec = replace(old.spec, data=data, annotations=replace(old.spec.annotations, labels=labels))
     reject(kind.problems(spec))

@@ -42,6 +42,8 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """The checks for the services of each of the feature's kinds of system task."""
     find_service_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
     """Returns more issues of a service. It isn't called while the service's tasks or its update have an issue."""
+    find_cluster_issues: Callable[[IssueContext], Iterable[Issue]] = lambda context: ()
+    """Returns the issues that belong to no service or node."""
     find_outage_issues: Callable[[IssueContext, Service], Iterable[Issue]] = lambda context, service: ()
     """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
     describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()

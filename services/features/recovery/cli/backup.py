@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.features.recovery.cli import store_commands
+from swarmbus.features.recovery.cli import enable, store_commands
 
-COMMANDS = store_commands.COMMANDS
+COMMANDS = (*enable.COMMANDS, *store_commands.COMMANDS)

@@ -68,7 +68,8 @@ def build_destination(
 
 
 def read_kit_secrets(view: StoreView, names: Iterable[str]) -> KitSecrets:
-    values = {name: secret.spec.data for name in names if (secret := view.find_secret_by_name(name)) is not None}
+    found = {name: secret.spec for name in names if (secret := view.find_secret_by_name(name)) is not None}
+    values = {name: b"" if spec.templating or spec.driver.name else spec.data for name, spec in found.items()}
     return KitSecrets(master_key=read_secret_text(view, MASTER_KEY_SECRET), values=values)
 
 

@@ -122,7 +122,8 @@ def build_cluster_job(
     container = ContainerSpec(
         image=destination.image,
         command=(*SAVE, *CLUSTER_RETENTION, repository, destination.to),
-        env=tuple(map("=".join, {SKIP_UNCHANGED: "1", **env}.items())),
+        # A new job doesn't rely on the uploads of an earlier one, because the destination may have been emptied.
+        env=tuple(map("=".join, {SKIP_UNCHANGED: "{{.Service.ID}}", **env}.items())),
         labels={BACKGROUND_COPY_LABEL: "yes"},
         isolation="none",
         secrets=destination.secrets,

@@ -26,6 +26,7 @@ from swarmbus.features.releases.records import (
     pack_plan,
 )
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
+from swarmbus.features.releases.workflows.deploying.notices_part import print_deployment_notices
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
@@ -152,6 +153,7 @@ class Deployment:
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
         await self._check_preconditions(file)
+        earlier = planner.snapshot.services
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
         async with package_apps(
             context, file.builds, file.services, existing.values(), planner.snapshot.variables, scope
@@ -202,13 +204,17 @@ class Deployment:
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
         if is_applied and release.backups and not self.status.has_backups:
             await apply_backup_jobs(context, release.backups)
-        if not self.is_complete:
-            # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
-            return plan
+        if end is None and not release.backups:
+            await print_deployment_notices(context, file.name, earlier)
+        # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
+        return await self._prune(plan, release) if self.is_complete else plan
+
+    async def _prune(self, plan: DeploymentPlan, release: ReleasePlan) -> DeploymentPlan:
+        """Remove the objects that the stack no longer has, and return the plan with the outcome."""
         removed = self.status.pruned
         if removed is None:  # With --detach, try now. The leader tries again once the old tasks have stopped.
             is_left = self.options.keeps_order and self._is_finished_by_leader
-            removed = release.pruned if is_left else await prune_objects(context, release.pruned)
+            removed = release.pruned if is_left else await prune_objects(self.context, release.pruned)
         left = set(release.pruned) - set(removed)
         payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
         return replace(plan, payloads=tuple(payloads))

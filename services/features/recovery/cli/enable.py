@@ -1,0 +1,159 @@
+"""``swarmctl backup enable``, ``status``, and ``disable``: manage the continuous backups of a whole cluster."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import Final
+
+from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json_value
+from swarmbus.cli.formatting.output import TableCell, TextStyle, replace_control_chars
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    add_hidden_flag_alias,
+    add_json_flag,
+    add_repeatable_flag,
+)
+from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupReport
+from swarmbus.features.recovery.records import Mode
+from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_report
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model import parsing
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
+
+_HEADLINES: Final[dict[str, str]] = {
+    Mode.DISABLED: f"cluster backups are not enabled: run `{ENABLE_COMMAND}`",
+    Mode.RECOVERING: "cluster backups start when `swarmctl backup recover` has finished",
+    Mode.REHEARSAL: "this cluster is a rehearsal, so it writes no backups",
+    Mode.RESTORED: "cluster backups are paused after a restore: run `swarmctl backup enable --kit FILE`",
+}
+
+
+def _add_enable_arguments(parser: CommandParser) -> None:
+    parser.add_argument(
+        "destination",
+        nargs="?",
+        metavar="DESTINATION",
+        help="s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY (default: the current destination)",
+    )
+    parser.add_argument("--kit", required=True, metavar="FILE", help="write the recovery kit to this file")
+    add_repeatable_flag(
+        parser,
+        "--backup-secret",
+        metavar="VARIABLE=SECRET",
+        help="pass a secret as a credential for the destination, such as AWS_ACCESS_KEY_ID=s3-id (repeatable)",
+    )
+    add_hidden_flag_alias(parser, "--secret", "--backup-secret")
+    add_boolean_flag(parser, "-d", "--detach", help="don't wait for the first complete copy")
+    parser.add_argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)")
+    parser.declare_conflict("--timeout", "--detach")
+
+
+async def _enable(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.recovery.workflows import enable  # noqa: PLC0415 - slow to import
+
+    if flags.kit == "-":
+        raise InvalidArgument.at("--kit", "must be a file", flags.kit, "for example, recovery.kit")
+    secrets, output = parsing.pairs(flags.backup_secret, "--backup-secret"), context.output
+    timeout_s = None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
+    output.on_interrupt = "interrupted: run the command again"
+    await enable.enable_backups(context, flags.destination, secrets, Path(flags.kit))
+    output.print_to_stderr(
+        f"wrote {flags.kit}: store it outside the cluster, such as in a password manager. Only it can decrypt the backups"
+    )
+    output.on_interrupt = "the backups continue: see `swarmctl backup status`"
+    report = await (fetch_report(context) if flags.detach else enable.wait_for_first_copy(context, timeout_s))
+    _print_report(context, report, await _fetch_destination(context))
+    output.on_interrupt = ""
+    if not flags.detach and (failing := [each.title for each in report.items if each.is_failing]):
+        raise FailedPrecondition(f"the backups lack a current copy of {', '.join(failing)}")
+
+
+async def _disable(context: Context, _: argparse.Namespace) -> None:
+    from swarmbus.features.recovery.workflows import enable  # noqa: PLC0415 - slow to import
+
+    settings = await enable.disable_backups(context)
+    if settings is None:
+        context.output.print_line("cluster backups are not enabled")
+    else:
+        context.output.print_line(f"cluster backups are disabled; the kit still opens the copies in {settings.to}")
+
+
+async def _show_status(context: Context, flags: argparse.Namespace) -> None:
+    report, to = await fetch_report(context), await _fetch_destination(context)
+    if not flags.json:
+        _print_report(context, report, to)
+        return
+    value = {
+        "enabled": report.mode == Mode.ENABLED,
+        "mode": report.mode,
+        "destination": to or None,
+        "items": [{**_to_json(x), "as_of": x.as_of or None, "is_warning": x.is_warning} for x in report.items],
+        "gaps": list(map(_to_json, report.gaps)),
+    }
+    context.output.print_line(serialize_json_for_stdout(value, indent=2))
+
+
+def _to_json(entry: BackedUpItem | BackupGap) -> dict[str, object]:
+    commands = to_json_value(entry.commands)
+    return {
+        "kind": entry.kind,
+        "name": entry.name,
+        "problem": entry.problem,
+        "remedy": entry.remedy,
+        "commands": commands,
+    }
+
+
+async def _fetch_destination(context: Context) -> str:
+    from swarmbus.features.recovery.workflows.settings import fetch_settings  # noqa: PLC0415 - slow to import
+
+    settings = await fetch_settings(context) if await context.get_role() is UserRole.ADMIN else None
+    return "" if settings is None else settings.to
+
+
+def _print_report(context: Context, report: BackupReport, to: str) -> None:
+    output, is_enabled = context.output, report.mode == Mode.ENABLED
+    output.print_line(_HEADLINES.get(report.mode) or f"cluster backups are {report.mode}" + (f": {to}" if to else ""))
+    output.print_line()
+    rows = (
+        (
+            each.kind,
+            each.name,
+            f"{format_timestamp(each.as_of)} ({format_time_ago(each.as_of, report.at)})" if each.as_of else "-",
+            _format_state(each) if is_enabled else "not covered",
+        )
+        for each in report.items
+    )
+    output.table(("KIND", "NAME", "AS OF", "STATUS"), rows)
+    failing = [each for each in report.items if each.is_failing and is_enabled]
+    for heading, entries in (("Failing:", failing), ("Gaps:", report.gaps)):
+        if entries:
+            output.print_line()
+            output.print_line(heading)
+        for entry in entries:
+            output.print_line(replace_control_chars(f"  {entry.problem}"))
+            if entry.remedy:
+                output.print_line(replace_control_chars(f"    hint: {entry.remedy}"))
+
+
+def _format_state(item: BackedUpItem) -> TableCell:
+    if item.problem:
+        return TableCell("has a gap", TextStyle.WAITING) if item.is_warning else TableCell("failing", TextStyle.BAD)
+    return TableCell("current", TextStyle.GOOD) if item.as_of else TableCell("copying", TextStyle.WAITING)
+
+
+COMMANDS = (
+    Command(
+        name="enable",
+        summary="back up the whole cluster continuously, and write its recovery kit",
+        arguments=_add_enable_arguments,
+        run=_enable,
+    ),
+    Command(name="status", summary="show what is backed up, and as of when", arguments=add_json_flag, run=_show_status),
+    Command(name="disable", summary="stop the continuous backups, and keep their copies", run=_disable),
+)

@@ -1,0 +1,123 @@
+"""Creates, updates, and removes the services that write a cluster's backups: its jobs, and the state store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, count
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job
+from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_new_version, next_spec_version
+from swarmbus.features.recovery.core.settings import find_settings, read_destination
+from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
+from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Mode
+from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import JobStatus, Resource, Service
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.tables import Table
+
+INTERVAL_S: Final = 2.0
+"""A pass reads all services and volumes, so changes to other objects cause at most one pass in this time."""
+_URGENT, _ROUTINE = "urgent", "routine"
+
+
+class BackupServiceLoop:
+    """Both keys reconcile all services. ``_URGENT`` never waits, so that no job runs after backups are disabled."""
+
+    name = "cluster backups"
+    tables = frozenset({Table.RESOURCE, Table.SERVICE, Table.LOCAL_VOLUME, Table.CONFIG, Table.SECRET})
+
+    def __init__(self, new_id: NewId) -> None:
+        self._new_id = new_id
+        self._is_configured = False
+        """Whether the cluster has or had settings. Any other cluster spends no time on this loop."""
+        self._next_pass_at = 0.0
+
+    def load(self, view: PlannerView) -> list[Key]:
+        self._is_configured = any(each.name == RECOVERY_KIND for each in view.extensions.values())
+        return [_URGENT] if self._is_configured else []
+
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
+        obj = event.object
+        if isinstance(obj, Resource):
+            self._is_configured |= obj.name == SETTINGS_NAME
+            return (_URGENT,) if obj.name == SETTINGS_NAME else ()
+        if not self._is_configured:
+            return ()
+        if isinstance(event.old, Service) and isinstance(event.new, Service) and event.old.spec == event.new.spec:
+            return ()
+        return (_URGENT if isinstance(obj, Service) and event.old is None and _is_own(obj) else _ROUTINE,)
+
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
+        if _URGENT not in keys and now < self._next_pass_at:
+            return ReconcilePlan(wakes={_ROUTINE: self._next_pass_at})
+        self._next_pass_at = now + INTERVAL_S
+        existing = {each.name: each for each in view.services.values() if _is_own(each)}
+        steps = []
+        for spec in list(_iter_wanted_specs(view, [each.spec for each in existing.values()])):
+            old = existing.pop(spec.annotations.name, None)
+            if old is None or old.spec != spec:
+                new = self._build_service(spec, now) if old is None else _update_service(view, old, spec, now)
+                templates = () if view.spec(new.id, new.spec_version) else (build_spec_version(new),)
+                steps.append(AtomicWriteStep(key=_ROUTINE, puts=(new, *templates)))
+        steps += (AtomicWriteStep(key=_URGENT, removes=(each,)) for each in existing.values())
+        return ReconcilePlan(steps=steps)
+
+    def _build_service(self, spec: ServiceSpec, now: float) -> Service:
+        status = JobStatus(iteration=1, last_execution=now) if is_job(spec) else None
+        return Service(id=ServiceId(self._new_id()), spec=spec, job_status=status)
+
+
+def _is_own(service: Service) -> bool:
+    return is_cluster_job(service.spec) or is_store_service(service.spec)
+
+
+def _iter_wanted_specs(view: PlannerView, existing: Sequence[ServiceSpec]) -> Iterator[ServiceSpec]:
+    settings = find_settings(view)
+    if settings is None or settings.mode in {Mode.DISABLED, Mode.RESTORED}:
+        return
+    try:
+        destination = read_destination(view, settings)
+    except FailedPrecondition:  # The status reports the secret, and the services still have the versions that worked.
+        yield from (each for each in existing if settings.mode is Mode.ENABLED or is_store_service(each))
+        return
+    store, current = build_store_service(destination), next(filter(is_store_service, existing), None)
+    if current is not None:
+        task = replace(store.task, force_update=current.task.force_update)
+        yield replace(store, annotations=current.annotations, task=task)
+    else:  # Any operator can take the usual name first.
+        names = chain((store.annotations.name,), (f"{store.annotations.name}-{number}" for number in count(2)))
+        name = next(each for each in names if view.find_service_by_name(each) is None)
+        yield replace(store, annotations=replace(store.annotations, name=name))
+    if settings.mode is Mode.ENABLED:
+        yield from list_wanted_jobs(view, destination)
+
+
+def _update_service(view: PlannerView, old: Service, spec: ServiceSpec, now: float) -> Service:
+    """Return a service with a new spec. It has no previous spec, because a rollback would be undone."""
+    status, copy = old.job_status, spec.task.copies
+    if status is not None and copy is not None:
+        has_same_secrets = old.spec.task.container.secrets == spec.task.container.secrets
+        # A run that stops the volume's tasks waits for its schedule.
+        if not (copy.stop or (has_same_secrets and is_same_repository(old.spec.task, spec.task))):
+            status = replace(status, iteration=status.iteration + 1, last_execution=now)
+        elif old.spec.mode != spec.mode:
+            status = replace(status, last_execution=now)
+    new = replace(
+        old,
+        spec=spec,
+        spec_version=next_spec_version(view, old) if needs_new_version(old.spec, spec) else old.spec_version,
+        previous_spec=None,
+        previous_spec_version=0,
+        update_status=None,
+        job_status=status,
+    )
+    return get_system_task_rules(old).apply_update(old, new)

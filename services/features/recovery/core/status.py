@@ -1,0 +1,162 @@
+"""Judges what a cluster's backups cover. ``swarmctl backup status`` and the issues both present this result.
+
+Invariant: no text has the destination, because viewers read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
+from swarmbus.features.recovery.core.gaps import build_gap, list_gaps
+from swarmbus.features.recovery.core.settings import (
+    find_settings,
+    get_status,
+    read_destination,
+    read_master_key,
+    read_secret_text,
+)
+from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackedUpItem, BackupGap, BackupReport
+from swarmbus.features.recovery.records import Mode, Settings, UploadStatus, derive_kit_digest
+from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
+from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.status.health_summary import WARN
+from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, suggest, swarmctl
+from swarmbus.kit.model.syntax.image_names import format_image
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.state.view import StoreView
+
+CLUSTER: Final = "cluster"
+FIRST_COPY_S: Final = 3600.0
+STATE_AGE_MAX_S: Final = 26 * 3600.0
+"""The leader uploads an unchanged state once a day."""
+_SEPARATORS: Final = str.maketrans(dict.fromkeys("/:@,\"'()[]", " "))
+_ENABLE_AGAIN: Final = swarmctl("backup enable --kit", Placeholder("FILE"))
+_CHECK_DESTINATION: Final = suggest(
+    "to test the destination, run ", _ENABLE_AGAIN, ". To replace its credentials, add --backup-secret"
+)
+
+
+def build_report(view: StoreView, now: float) -> BackupReport:
+    settings, gaps = find_settings(view), (*list_gaps(view), *_find_old_nodes(view))
+    if settings is None or settings.mode is not Mode.ENABLED:
+        names = ((STATE_KIND, CLUSTER), (IMAGES_KIND, CLUSTER), *((x.kind, x.name) for x in list_coverage(view, now)))
+        items = (BackedUpItem(kind=kind, name=name, problem="cluster backups are not enabled") for kind, name in names)
+        return BackupReport(mode=settings.mode if settings else Mode.DISABLED, at=now, items=tuple(items), gaps=gaps)
+    coverage = _list_all_coverage(view, settings, now)
+    items = (
+        BackedUpItem(
+            kind=x.kind, name=x.name, as_of=x.as_of, problem=x.problem, is_warning=x.is_warning, **x.remedy.fields
+        )
+        for x in coverage
+    )
+    warnings = (build_gap(x.kind, x.name, x.problem, x.remedy) for x in coverage if x.is_warning)
+    gaps = (*_find_kit_gaps(view, settings), *warnings, *gaps)
+    return BackupReport(mode=settings.mode, at=now, items=tuple(items), gaps=gaps)
+
+
+def find_issues(view: StoreView, now: float) -> Iterator[Issue]:
+    """Yield the copies that are failing or stale, and the reasons that the kit may not recover this cluster."""
+    settings = find_settings(view)
+    if settings is not None and settings.mode is Mode.RESTORED:
+        text = "cluster backups are paused, because the cluster was restored from a file"
+        remedy = suggest("when its data is back, run ", _ENABLE_AGAIN, ", or else ", swarmctl("backup disable"))
+        yield _build_issue("paused", CLUSTER, text, remedy)
+    if settings is None or settings.mode is not Mode.ENABLED:
+        return
+    failing = [each for each in _list_all_coverage(view, settings, now) if each.problem and not each.is_warning]
+    if unreachable := [each for each in failing if each.is_unreachable]:
+        text = f"cluster backups cannot use their destination: {unreachable[0].problem}"
+        yield _build_issue("destination", CLUSTER, text, _CHECK_DESTINATION)
+    for item in failing:
+        if not item.is_unreachable:
+            yield _build_issue(f"{item.kind}:{item.name}", item.name, item.problem, item.remedy)
+    for gap in _find_kit_gaps(view, settings):
+        yield _build_issue(gap.kind, CLUSTER, gap.problem, get_remedy(gap))
+
+
+def list_old_nodes(nodes: Iterable[Node]) -> list[Node]:
+    """Return the nodes whose version has no cluster backups. Stored operations came with the same release."""
+    known = (each for each in nodes if each.description.drivers and not each.status.archived)
+    return [each for each in known if not has_capability(each, NodeCapability.STORED_OPERATIONS)]
+
+
+def _build_issue(key: str, name: str, text: str, remedy: Remedy) -> Issue:
+    return Issue(kind="backup", id=f"{CLUSTER}:{key}", name=name, severity=WARN, text=text, **remedy.fields)
+
+
+def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[ItemCoverage]:
+    status = get_status(view, settings)
+    state, images = _get_upload_coverage(STATE_KIND, status.state), _get_upload_coverage(IMAGES_KIND, status.images)
+    due_at = state.as_of + STATE_AGE_MAX_S if state.as_of else settings.enabled_at + FIRST_COPY_S
+    if not state.problem and now > due_at:
+        last = f"the last one is from {format_timestamp(state.as_of)}" if state.as_of else "none exists yet"
+        state = replace(
+            state, problem=f"the backup of the cluster's state is overdue: {last}", remedy=_CHECK_DESTINATION
+        )
+    try:
+        read_destination(view, settings)
+    except FailedPrecondition as error:
+        remedy = suggest("run ", _ENABLE_AGAIN, " with your recovery kit")
+        state = replace(state, problem=f"cannot back up the cluster's state: {error}", remedy=remedy)
+    if status.missing_images and not images.problem:
+        names = format_name_list(list(map(format_image, status.missing_images)))
+        remedy = suggest("deploy their stacks again, or run ", swarmctl("image push", Placeholder("IMAGE")))
+        problem = f"these images are not backed up, because no node supplied them: {names}"
+        images = replace(images, problem=problem, remedy=remedy, is_warning=True)
+    found = (state, images, *list_coverage(view, now))
+    return [replace(each, problem=_hide_destination(each.problem, settings)) for each in found]
+
+
+def _get_upload_coverage(kind: str, upload: UploadStatus) -> ItemCoverage:
+    item = ItemCoverage(kind=kind, name=CLUSTER, as_of=upload.as_of)
+    if not upload.error:
+        return item
+    problem = f"cannot back up the cluster's {kind}: {upload.error}"
+    return replace(item, problem=problem, remedy=_CHECK_DESTINATION, is_unreachable=upload.is_unreachable)
+
+
+def _hide_destination(text: str, settings: Settings) -> str:
+    """Replace each token with the destination's server or directory, which restic and ssh write in several forms."""
+    host = settings.to.rpartition("://")[2].partition("/")[0].rpartition("@")[2].partition(":")[0]
+
+    def is_location(token: str) -> bool:
+        return f"/{settings.cluster_id}" in token or host in token.translate(_SEPARATORS).split()
+
+    return " ".join(
+        "DESTINATION" + token[len(token.rstrip(":,")) :] if is_location(token) else token for token in text.split()
+    )
+
+
+def _find_kit_gaps(view: StoreView, settings: Settings) -> Iterator[BackupGap]:
+    if other := get_status(view, settings).recovered_by:
+        text = f"cluster {other} was recovered from this cluster's backups, so the kit has two clusters"
+        remedy = suggest("run ", swarmctl("backup disable"), " on the cluster that no longer serves")
+        yield build_gap("successor", other, text, remedy)
+    try:
+        key = read_master_key(view, settings)
+    except FailedPrecondition:  # The coverage of the state reports this.
+        return
+    credentials = {variable: read_secret_text(view, name) for variable, name in settings.secrets.items()}
+    if derive_kit_digest(key, settings.to, credentials) != settings.kit_digest:
+        text = "the recovery kit is outdated, because the storage credentials or the destination changed"
+        yield build_gap("kit", CLUSTER, text, suggest("run ", _ENABLE_AGAIN, ", and store the new kit"))
+
+
+def _find_old_nodes(view: StoreView) -> Iterator[BackupGap]:
+    for node in sorted(list_old_nodes(view.nodes.values()), key=lambda each: each.name):
+        volumes = [each.name for each in view.local_volumes.values() if each.kept and each.node_id == node.id]
+        effects = [f"cannot back up {format_name_list(volumes)}"] if volumes else []
+        effects += ["cannot back up the state as the leader"] if node.role is Role.MANAGER else []
+        if effects:
+            text = f"node {node.name} runs an earlier version, which {' and '.join(effects)}"
+            yield build_gap("node", node.name, text, suggest("run ", swarmctl("node upgrade")))

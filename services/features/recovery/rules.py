@@ -1,0 +1,46 @@
+"""Adds the rules of cluster backups to the dispatcher."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.features.recovery.core.settings import find_settings, read_master_key
+from swarmbus.features.recovery.records import (
+    DATA_KEY_SECRET,
+    MASTER_KEY_SECRET,
+    Mode,
+    Settings,
+    decode_record,
+    encode_record,
+)
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.objects import Object, Resource, Secret
+from swarmbus.kit.state.view import StoreView
+
+
+def _pause_restored_backups(obj: Object, _: float) -> Object:
+    """Keep a cluster that is restored from a file out of the repositories of the original, which may still run."""
+    settings = decode_record(obj, Settings)
+    if settings is None or settings.mode is not Mode.ENABLED or not isinstance(obj, Resource):
+        return obj
+    return replace(obj, spec=encode_record(replace(settings, mode=Mode.RESTORED)))
+
+
+def _protect_keys(view: StoreView, secret: Secret) -> None:
+    settings = find_settings(view) if secret.name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET} else None
+    if settings is None or settings.mode is not Mode.ENABLED:
+        return
+    try:
+        read_master_key(view, settings)
+    except FailedPrecondition:  # ``backup enable`` is repairing the keys.
+        return
+    raise FailedPrecondition(
+        f"cannot change secret {secret.name}, because the recovery kit would not open the later backups: for a new key, "
+        f"run `swarmctl backup disable` and `swarmctl secret rm {MASTER_KEY_SECRET}`, and enable a new destination"
+    )
+
+
+PART: Final = RulesPart(restore_object=_pause_restored_backups, check_secret_change=_protect_keys)

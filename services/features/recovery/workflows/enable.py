@@ -1,0 +1,235 @@
+"""Enables and disables cluster backups.
+
+Invariant: the kit is on disk before anything is uploaded with its key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.features.recovery.core.status import list_old_nodes
+from swarmbus.features.recovery.kit_file import Kit, find_existing_kit, format_kit, generate_master_key, write_kit
+from swarmbus.features.recovery.messages import STATE_KIND, BackupReport
+from swarmbus.features.recovery.records import (
+    DATA_KEY_SECRET,
+    MASTER_KEY_SECRET,
+    STATUS_NAME,
+    Mode,
+    Predecessor,
+    Settings,
+    derive_key_id,
+)
+from swarmbus.features.recovery.workflows.report import fetch_report
+from swarmbus.features.recovery.workflows.settings import (
+    fetch_credentials,
+    fetch_master_key,
+    fetch_settings,
+    get_destination,
+    store_keys,
+    write_settings,
+)
+from swarmbus.features.recovery.workflows.state_store import probe
+from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
+from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.workflows.jobs import with_forced_upload
+from swarmbus.features.volume_backups.workflows.restic_runtime import ensure_restic_image
+from swarmbus.kit.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    SwarmError,
+)
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.states import Role
+from swarmbus.operations.context import Context, fetch_cluster_time
+
+POLL_S: Final = 1.0
+RETRY_WAIT_S: Final = 75.0
+"""A failing copy is retried within this time, so a problem that lasts longer isn't from the earlier settings."""
+_DESTINATION_HINT: Final = "use s3://HOST/BUCKET, s3://BUCKET/PATH, or sftp://USER@HOST/DIRECTORY"
+
+
+async def enable_backups(context: Context, to: str | None, secrets: Mapping[str, str], kit_path: Path) -> None:
+    """Test a destination, write the kit, and start or change the backups. Raises a SwarmError.
+
+    Without ``to``, the destination stays. ``secrets`` has the names of the credentials' secrets, by variable.
+    """
+    to, existing = None if to is None else _parse_destination(to), find_existing_kit(kit_path)
+    known = await _check_cluster(context)
+    if to is None:
+        if known is None:
+            raise InvalidArgument.at("DESTINATION", "is required the first time", hint=_DESTINATION_HINT)
+        to = known.to
+    secrets = _merge_secrets(known, to, secrets)
+    credentials, before = await fetch_credentials(context, secrets), await fetch_report(context)
+    key = _choose_key(known, await fetch_master_key(context), existing, to)
+    if existing is not None and existing.master_key != key:
+        raise InvalidArgument.at("--kit", "is the kit of other backups", str(kit_path), "choose another file name")
+    kit = Kit(to=to, master_key=key, credentials=credentials)
+    format_kit(kit)
+    known = known if known is not None and known.key_id == kit.key_id else None
+    settings = await _build_settings(context, known, kit, secrets)
+    try:
+        await store_keys(context, key)
+        context.output.print_to_stderr(f"testing {to}")
+        clusters = await probe(context, await get_destination(context, settings))
+        if clusters and known is None and settings.cluster_id not in clusters:
+            # This cluster would become the newest one, which a recovery selects.
+            error = FailedPrecondition(f"{to} has the backups of another cluster")
+            error.add_note(f"to recover it, run `swarmctl backup recover {kit_path}`; or use a new destination and kit")
+            raise error
+        if await fetch_master_key(context) != key:
+            raise FailedPrecondition("another `swarmctl backup enable` is running: try again")
+        write_kit(kit_path, kit)
+    except BaseException:
+        if known is None:
+            await _remove_unused_keys(context, key)
+        raise
+    await _apply_settings(context, known, settings, before, is_in_catalog=settings.cluster_id in clusters)
+
+
+async def _apply_settings(
+    context: Context, known: Settings | None, settings: Settings, before: BackupReport, *, is_in_catalog: bool
+) -> None:
+    """Store the settings, and discard any record of copies that the destination may not have."""
+    to = settings.to
+    is_running = known is not None and known.mode is Mode.ENABLED and known.to == to
+    had_copy = any(each.kind == STATE_KIND and each.as_of for each in before.items)
+    was_emptied = is_running and had_copy and not is_in_catalog
+    if was_emptied or not is_running:
+        settings = replace(settings, enabled_at=await fetch_cluster_time(context))
+        with suppress(NotFound):
+            await context.client.resources.remove(STATUS_NAME)
+    await write_settings(context, settings)
+    if was_emptied:
+        context.output.print_to_stderr(f"warning: {to} has lost this cluster's backups, so they start again")
+    if is_running and (was_emptied or any(each.is_failing for each in before.items)):
+        await _run_jobs(context)
+    if known is not None and known.to != to:
+        context.output.print_to_stderr(f"earlier backups remain in {known.to}: recover them with --from {known.to}")
+
+
+async def wait_for_first_copy(context: Context, timeout_s: float | None) -> BackupReport:
+    """Return the report once every item has a copy or a lasting problem. Raises DeadlineExceeded."""
+    started_at, printed = context.clock.monotonic(), ""
+    while True:
+        report, waited_s = await fetch_report(context), context.clock.monotonic() - started_at
+        pending = [x for x in report.items if (waited_s < RETRY_WAIT_S if x.is_failing else not (x.as_of or x.problem))]
+        if not pending or report.mode != Mode.ENABLED:
+            return report
+        text = pending[0].title + (f" and {len(pending) - 1} more" if pending[1:] else "")
+        if timeout_s is not None and waited_s >= timeout_s:
+            raise DeadlineExceeded(f"backups are enabled, but are still copying {text}: see `swarmctl backup status`")
+        if text != printed:
+            context.output.print_to_stderr(f"copying {(printed := text)}")
+        await asyncio.sleep(POLL_S)
+
+
+async def disable_backups(context: Context) -> Settings | None:
+    """Stop the backups, and return their settings, or None if they weren't enabled. The keys and the copies remain."""
+    await _require_admin(context, "disable")
+    known = await fetch_settings(context)
+    if known is None or known.mode not in {Mode.ENABLED, Mode.RESTORED}:
+        return None
+    await write_settings(context, replace(known, mode=Mode.DISABLED))
+    return known
+
+
+def _parse_destination(text: str) -> str:
+    if "@" in (server := text.rpartition("://")[2].partition("/")[0]) and ":" in server.rpartition("@")[0]:
+        raise InvalidArgument.at("DESTINATION", "must not contain a password", hint="use --backup-secret")
+    with suppress(InvalidArgument):
+        # A task's arguments are templates.
+        if "{{" not in text and not isinstance(parse_destination(text.rstrip("/")), NodeDestination):
+            return text.rstrip("/")
+    raise InvalidArgument.at("DESTINATION", "must be S3 or SFTP storage outside the cluster", text, _DESTINATION_HINT)
+
+
+async def _require_admin(context: Context, verb: str) -> None:
+    if await context.get_role() is not UserRole.ADMIN:
+        raise PermissionDenied(f"only admins can {verb} cluster backups: ask an admin")
+
+
+async def _check_cluster(context: Context) -> Settings | None:
+    """Return the current settings. Raises a SwarmError if backups can't be enabled."""
+    await _require_admin(context, "enable")
+    for node in list_old_nodes(await context.list_nodes()):
+        if Role.MANAGER in {node.role, node.spec.desired_role}:
+            raise FailedPrecondition(
+                f"cannot enable backups: manager {node.name} runs an earlier version: run `swarmctl node upgrade`"
+            )
+    known = await fetch_settings(context)
+    if known is not None and known.mode is Mode.RECOVERING:
+        raise FailedPrecondition(
+            "cannot enable backups during a recovery: finish it with `swarmctl backup recover KIT`"
+        )
+    if known is not None and known.mode is Mode.REHEARSAL:
+        error = FailedPrecondition("cannot enable backups in a rehearsal: they would hide those of the real cluster")
+        error.add_note("to replace the real cluster, recover onto a new cluster without --rehearse")
+        raise error
+    return known
+
+
+def _merge_secrets(known: Settings | None, to: str, given: Mapping[str, str]) -> dict[str, str]:
+    """Return the credentials. A new destination keeps the earlier ones only if none are given. ``NAME=`` removes one."""
+    for variable in given:
+        parse_restic_variable_name(variable, "--backup-secret")
+    earlier = known.secrets if known is not None and (known.to == to or not given) else {}
+    return {variable: name for variable, name in {**earlier, **given}.items() if name}
+
+
+def _choose_key(known: Settings | None, stored: str, existing: Kit | None, to: str) -> str:
+    if known is None:  # A kit for this destination is from a command that was interrupted, or from another cluster.
+        return existing.master_key if existing is not None and existing.to == to else generate_master_key()
+    for key in (stored, existing.master_key if existing else ""):
+        if derive_key_id(key) == known.key_id:
+            return key
+    if known.mode is Mode.DISABLED:
+        return generate_master_key()
+    error = FailedPrecondition("the cluster no longer has the key of its backups: pass your existing kit as --kit")
+    error.add_note("to start with a new key, run `swarmctl backup disable`, and then use a new destination")
+    raise error
+
+
+async def _build_settings(context: Context, known: Settings | None, kit: Kit, secrets: dict[str, str]) -> Settings:
+    cluster_id, predecessors = (await context.client.clusters.get()).id, known.predecessors if known else ()
+    if known is not None and known.cluster_id != cluster_id:
+        predecessors = (
+            Predecessor(cluster_id=known.cluster_id, until=await fetch_cluster_time(context)),
+            *predecessors,
+        )
+    return Settings(
+        mode=Mode.ENABLED,
+        to=kit.to,
+        cluster_id=cluster_id,
+        key_id=kit.key_id,
+        secrets=secrets,
+        image=await ensure_restic_image(context),
+        predecessors=predecessors,
+        enabled_at=known.enabled_at if known else 0.0,
+        kit_digest=kit.digest,
+    )
+
+
+async def _remove_unused_keys(context: Context, key: str) -> None:
+    with suppress(SwarmError):  # The first error matters more, and the next attempt replaces the keys.
+        if await fetch_master_key(context) == key:
+            for name in (MASTER_KEY_SECRET, DATA_KEY_SECRET):
+                await context.client.secrets.remove(name)
+
+
+async def _run_jobs(context: Context) -> None:
+    """Upload all volumes now, except those whose jobs stop a service."""
+    for job in await context.client.services.list():
+        if is_cluster_job(job.spec) and not (job.spec.task.copies and job.spec.task.copies.stop):
+            with suppress(NotFound):
+                await context.client.services.update(job.id, with_forced_upload)

@@ -1,0 +1,258 @@
+"""The leader maintains the services of cluster backups, and reports what the backups lack."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.cli.framework.command_registry import build_command_parser, list_command_groups
+from swarmbus.dispatcher.core.control.secrets_configs import remove_secret_or_config, rotate_secret_or_config
+from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
+from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
+from swarmbus.features.recovery import records, rules
+from swarmbus.features.recovery.core.settings import find_resource
+from swarmbus.features.recovery.core.status import STATE_AGE_MAX_S, build_report, find_issues
+from swarmbus.features.recovery.core.store_service import is_store_service
+from swarmbus.features.recovery.kit_file import Kit
+from swarmbus.features.recovery.messages import READ_KIT_SECRETS, BackupReport, KitSecretsRequest
+from swarmbus.features.recovery.records import Mode, Settings, Status, UploadStatus
+from swarmbus.features.volume_backups.records import UNREACHABLE_EXIT_CODE
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
+from swarmbus.kit.messages import control, secrets_configs
+from swarmbus.kit.messages.volumes import KeepVolumeRequest
+from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Mount, SecretSpec, TaskSpec
+from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
+from swarmbus.operations.system_services import build_secret_reference
+from tests.support.components.user_requests import build_spec, list_objects, send
+from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
+from tests.unit.dispatcher.test_issues import issues
+from tests.unit.dispatcher.test_volume_pinning import with_volume
+
+KIT = Kit(to="s3://s3.example.org/hidden", master_key="master", credentials={"AWS_ACCESS_KEY_ID": "id"})
+VALUES = {
+    records.MASTER_KEY_SECRET: KIT.master_key,
+    records.DATA_KEY_SECRET: records.derive_data_key(KIT.master_key),
+    "s3-id": "id",
+}
+
+
+class Cluster(MemorySwarm):
+    """One node with a pinned volume, and the secrets for backups."""
+
+    def __init__(self, mode: Mode | None = Mode.ENABLED) -> None:
+        super().__init__(0)
+        engine = EngineDescription(name="fake", plugins=tuple(NodeCapability))
+        self.add_node("n1", description=replace(a_node("n1").description, engine=engine))
+        self.create_service(with_volume())
+        self.write(create(Extension(id="kind", spec=records.RECOVERY_KIND_SPEC)))
+        for name, value in VALUES.items():
+            self.write(
+                create(Secret(id=name, spec=SecretSpec(annotations=Annotations(name=name), data=value.encode())))
+            )
+        self.settings = Settings(
+            mode=Mode.ENABLED,
+            to=KIT.to,
+            cluster_id="cluster",
+            key_id=KIT.key_id,
+            secrets={"AWS_ACCESS_KEY_ID": "s3-id"},
+            enabled_at=self.now,
+            kit_digest=KIT.digest,
+        )
+        self.advance_time(5)
+        if mode is not None:
+            self.store(replace(self.settings, mode=mode))
+
+    def store(self, record: Settings | Status) -> None:
+        spec = records.encode_record(record)
+        old = find_resource(self.state, spec.annotations.name)
+        new = Resource(id=spec.annotations.name, spec=spec)
+        self.write(create(new) if old is None else build_update_op(replace(old, spec=spec)))
+        self.advance_time(5)
+
+    def record_upload(self, **fields: Any) -> None:
+        upload = UploadStatus(as_of=self.now, **fields)
+        self.store(Status(location=self.settings.format_location(), state=upload, images=upload))
+
+    def finish_jobs(self, state: TaskState = TaskState.COMPLETE, **status: object) -> None:
+        for job in self.jobs:
+            [task] = self.running(job.name)
+            self.end_task(task, state, **(status or {"saved": (SavedVolume(id="a", at=self.now),)}))
+        self.advance_time(1)
+
+    @property
+    def jobs(self) -> list[Service]:
+        return [each for each in self.state.services.values() if is_cluster_job(each.spec)]
+
+    @property
+    def stores(self) -> list[Service]:
+        return [each for each in self.state.services.values() if is_store_service(each.spec)]
+
+    @property
+    def report(self) -> BackupReport:
+        """Return the report, and check that swarmctl accepts each of its commands."""
+        report, groups = build_report(self.state, self.now), {each.name: each for each in list_command_groups()}
+        for _, name, *rest in (x.argv for entry in (*report.items, *report.gaps) for x in entry.commands):
+            command, arguments = groups[name].find_command(rest)
+            assert command is not None, rest
+            build_command_parser(groups[name], command).parse_args(arguments)
+        return report
+
+
+def test_later_volume_gets_job_that_runs_immediately() -> None:
+    cluster = Cluster()
+    cluster.create_service(with_volume("web", "uploads"))
+    cluster.advance_time(5)
+    for service in (*cluster.jobs, *cluster.stores):
+        assert cluster.running(service.name)
+        assert not find_service_errors(service.spec, None)
+    assert not any(each.as_of for each in cluster.report.items)
+    cluster.finish_jobs()
+    cluster.record_upload()
+    assert [(bool(each.as_of), each.problem) for each in cluster.report.items] == [(True, "")] * 4
+    assert not issues(cluster)
+    before = cluster.jobs, cluster.stores
+    cluster.become_leader()
+    cluster.settle()
+    assert (cluster.jobs, cluster.stores) == before
+
+
+def test_removed_services_return_even_if_their_names_are_taken() -> None:
+    cluster = Cluster()
+    names = [each.name for each in (*cluster.jobs, *cluster.stores)]
+    for name in names:
+        cluster.write(build_remove_op(cluster.service(name)))
+        cluster.create_service(a_service_spec(name))
+    cluster.advance_time(5)
+    assert (len(cluster.jobs), len(cluster.stores)) == (1, 1)
+    assert {cluster.service(name).spec.task.driver for name in names} == {"fake"}
+
+
+@pytest.mark.parametrize("mode", [each for each in Mode if each is not Mode.ENABLED])
+def test_jobs_exist_only_while_enabled(mode: Mode) -> None:
+    cluster = Cluster()
+    cluster.store(replace(cluster.settings, mode=mode))
+    assert (cluster.jobs, bool(cluster.stores)) == ([], mode in {Mode.RECOVERING, Mode.REHEARSAL})
+    assert all(each.is_failing for each in cluster.report.items)
+
+
+def test_new_destination_has_no_copies_until_it_is_written() -> None:
+    cluster = Cluster()
+    cluster.finish_jobs()
+    cluster.record_upload()
+    cluster.store(replace(cluster.settings, to="s3://s3.example.org/new"))
+    assert not any(each.as_of for each in cluster.report.items)
+    for service in (*cluster.jobs, *cluster.stores):
+        assert [each.spec_version for each in cluster.running(service.name)] == [service.spec_version]
+
+
+def test_unreachable_destination_is_one_issue_that_hides_it() -> None:
+    cluster = Cluster()
+    error = "cannot open s3:https://s3.example.org/hidden/cluster/a: lookup s3.example.org: no such host"
+    cluster.finish_jobs(TaskState.FAILED, exit_code=UNREACHABLE_EXIT_CODE, error=error)
+    cluster.record_upload(error=error, is_unreachable=True)
+    [issue] = issues(cluster)
+    assert issue.text.endswith("cannot open DESTINATION: lookup DESTINATION: no such host")
+    assert "example" not in repr(cluster.report)
+    assert "hidden" not in repr(cluster.report)
+
+
+def test_stale_copies_are_issues() -> None:
+    cluster = Cluster()
+    cluster.finish_jobs()
+    cluster.record_upload()
+    found = find_issues(cluster.state, cluster.now + STATE_AGE_MAX_S)
+    assert [each.name for each in found if "overdue" in each.text] == ["cluster", "data"]
+
+
+def test_rotated_credentials_are_used_and_outdate_kit() -> None:
+    cluster = Cluster()
+    cluster.write(*rotate_secret_or_config(cluster.state, SECRETS, "s3-id", b"new", "", "new", cluster.now)[0].ops)
+    cluster.advance_time(20)
+    assert ["new" in SECRETS.used_by(each.spec) for each in (*cluster.jobs, *cluster.stores)] == [True, True]
+    assert [each.id for each in issues(cluster)] == ["cluster:kit"]
+    assert cluster.report.gaps[0].kind == "kit"
+
+
+@pytest.mark.parametrize("name", [records.MASTER_KEY_SECRET, records.DATA_KEY_SECRET])
+def test_keys_cannot_change_while_enabled(name: str) -> None:
+    cluster = Cluster()
+    with pytest.raises(FailedPrecondition, match="recovery kit"):
+        rotate_secret_or_config(cluster.state, SECRETS, name, b"new", "", "new", cluster.now)
+    with pytest.raises(FailedPrecondition, match="recovery kit"):
+        remove_secret_or_config(cluster.state, SECRETS, name)
+    cluster.store(replace(cluster.settings, mode=Mode.DISABLED))
+    cluster.write(*remove_secret_or_config(cluster.state, SECRETS, name).ops)
+    cluster.store(cluster.settings)
+    assert not cluster.jobs
+    assert "removed or replaced" in cluster.report.items[0].problem
+
+
+def test_restore_from_file_pauses_backups() -> None:
+    cluster = Cluster(None)
+    saved = Resource(id="settings", spec=records.encode_record(cluster.settings))
+    cluster.write(create(rules.PART.restore_object(saved, 0.0)))
+    cluster.advance_time(5)
+    assert (cluster.jobs, cluster.stores, [each.id for each in issues(cluster)]) == ([], [], ["cluster:paused"])
+
+
+def test_operator_cannot_use_or_change_backups() -> None:
+    cluster, user = Cluster(), User(name="bob", role=UserRole.OPERATOR)
+    secrets = cluster.state.secrets.values()
+    future = SecretSpec(annotations=Annotations(name=records.format_credential_secret_name("SSH_KEY")), data=b"x")
+    specs = (build_spec("a_b", secrets=(build_secret_reference(each, "file"),)) for each in secrets)
+    services = (*cluster.jobs, *cluster.stores)
+    for method, request in (
+        (READ_KIT_SECRETS, KitSecretsRequest()),
+        (secrets_configs.CREATE_SECRET, secrets_configs.CreateSecretRequest(spec=future)),
+        (secrets_configs.ROTATE_SECRET, secrets_configs.RotateSecretRequest(secret_id="s3-id", data=b"x")),
+        *((control.CREATE_SERVICE, control.CreateServiceRequest(spec=each)) for each in specs),
+        *((control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=each.id)) for each in services),
+    ):
+        with pytest.raises(PermissionDenied):
+            send(user, method, request, *list_objects(cluster.state))
+
+
+def test_gaps_are_listed_before_backups_are_enabled() -> None:
+    cluster = Cluster(None)
+    mounts = (
+        Mount(source="/srv/uploads", target="/a"),
+        Mount(source="/var/run/docker.sock", target="/b"),
+        Mount(type=MountType.VOLUME, target="/c"),
+        Mount(type=MountType.VOLUME, source="share", target="/d", volume_driver_options={"type": "nfs"}),
+    )
+    cluster.create_service(task=TaskSpec(driver="fake", container=ContainerSpec(image="v1", mounts=mounts)))
+    spec = SecretSpec(annotations=Annotations(name="token"), driver=DriverConfig(name="vault"))
+    cluster.write(create(Secret(id="token", spec=spec)))
+    cluster.change_node("n1", description=a_node("n1").description)
+    assert {(each.kind, each.name) for each in cluster.report.gaps if each.commands} == {
+        ("host-directory", "/srv/uploads"),
+        ("anonymous-volume", "/c"),
+        ("network-volume", "share"),
+        ("image", "v1:latest"),
+        ("secret", "token"),
+        ("node", "n1"),
+    }
+
+
+def test_remedy_covers_unpinned_volume() -> None:
+    cluster = Cluster()
+    cluster.create_service(with_volume("web", "shared", replicas=2))
+    cluster.advance_time(5)
+    [gap] = [each for each in cluster.report.gaps if each.kind == "volume"]
+    *_, name, node = gap.commands[0].argv
+    cluster.write(*pin_volume(cluster.state, KeepVolumeRequest(name=name, node=node))[0].ops)
+    cluster.advance_time(5)
+    assert len(cluster.jobs) == 2
+    assert "volume" not in {each.kind for each in cluster.report.gaps}
+    cluster.add_node("n2")
+    cluster.scale("web", 4)
+    cluster.advance_time(5)
+    assert any("also uses other copies" in each.problem for each in cluster.report.gaps)
