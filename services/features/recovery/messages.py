@@ -32,6 +32,8 @@ class BackedUpItem(Value, frozen=True, kw_only=True):
     as_of: float = 0.0
     """The time up to which the copy has the data, or 0 if there is no copy."""
     problem: str = ""
+    is_copying: bool = False
+    """Whether the first copy, or a change to the state or the images, is still to be uploaded."""
     is_warning: bool = False
     """Whether the copy is current despite the problem, which is then also a gap."""
     remedy: str = ""

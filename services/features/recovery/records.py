@@ -92,6 +92,8 @@ class Status(Value, frozen=True, kw_only=True):
 
     location: str = ""
     """The ``Settings.format_location`` that this describes. The status of another location doesn't count."""
+    enabled_at: float = 0.0
+    """As in the settings. An earlier status doesn't count, because the destination may have been emptied since."""
     state: UploadStatus = UploadStatus()
     images: UploadStatus = UploadStatus()
     missing_images: tuple[str, ...] = ()

@@ -12,8 +12,8 @@ from swarmbus.dispatcher.core.control.secrets_configs import remove_secret_or_co
 from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.features.recovery import records, rules
-from swarmbus.features.recovery.core.settings import find_resource
-from swarmbus.features.recovery.core.status import STATE_AGE_MAX_S, build_report, find_issues
+from swarmbus.features.recovery.core.settings import find_resource, get_status
+from swarmbus.features.recovery.core.status import CHANGE_DELAY_MAX_S, STATE_AGE_MAX_S, build_report, find_issues
 from swarmbus.features.recovery.core.store_service import is_store_service
 from swarmbus.features.recovery.kit_file import Kit
 from swarmbus.features.recovery.messages import READ_KIT_SECRETS, BackupReport, KitSecretsRequest
@@ -79,7 +79,7 @@ class Cluster(MemorySwarm):
 
     def record_upload(self, **fields: Any) -> None:
         upload = UploadStatus(as_of=self.now, **fields)
-        self.store(Status(location=self.settings.format_location(), state=upload, images=upload))
+        self.store(replace(get_status(self.state, self.settings), state=upload, images=upload))
 
     def finish_jobs(self, state: TaskState = TaskState.COMPLETE, **status: object) -> None:
         for job in self.jobs:
@@ -170,6 +170,14 @@ def test_stale_copies_are_issues() -> None:
     cluster.record_upload()
     found = find_issues(cluster.state, cluster.now + STATE_AGE_MAX_S)
     assert [each.name for each in found if "overdue" in each.text] == ["cluster", "data"]
+
+
+def test_change_that_is_not_uploaded_becomes_issue() -> None:
+    cluster = Cluster()
+    cluster.record_upload(pending_since=cluster.now)
+    assert cluster.report.items[0].is_copying
+    assert not issues(cluster)
+    assert "state is overdue" in next(find_issues(cluster.state, cluster.now + CHANGE_DELAY_MAX_S)).text
 
 
 def test_rotated_credentials_are_used_and_outdate_kit() -> None:

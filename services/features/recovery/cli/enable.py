@@ -92,7 +92,10 @@ async def _show_status(context: Context, flags: argparse.Namespace) -> None:
         "enabled": report.mode == Mode.ENABLED,
         "mode": report.mode,
         "destination": to or None,
-        "items": [{**_to_json(x), "as_of": x.as_of or None, "is_warning": x.is_warning} for x in report.items],
+        "items": [
+            {**_to_json(x), "as_of": x.as_of or None, "is_copying": x.is_copying, "is_warning": x.is_warning}
+            for x in report.items
+        ],
         "gaps": list(map(_to_json, report.gaps)),
     }
     context.output.print_line(serialize_json_for_stdout(value, indent=2))
@@ -144,7 +147,7 @@ def _print_report(context: Context, report: BackupReport, to: str) -> None:
 def _format_state(item: BackedUpItem) -> TableCell:
     if item.problem:
         return TableCell("has a gap", TextStyle.WAITING) if item.is_warning else TableCell("failing", TextStyle.BAD)
-    return TableCell("current", TextStyle.GOOD) if item.as_of else TableCell("copying", TextStyle.WAITING)
+    return TableCell("copying", TextStyle.WAITING) if item.is_copying else TableCell("current", TextStyle.GOOD)
 
 
 COMMANDS = (

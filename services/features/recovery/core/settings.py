@@ -36,7 +36,9 @@ def find_settings(view: StoreView) -> Settings | None:
 def get_status(view: StoreView, settings: Settings) -> Status:
     """Return the status of the current destination, which is empty before the first upload to it."""
     status, location = decode_record(find_resource(view, STATUS_NAME), Status), settings.format_location()
-    return status if status is not None and status.location == location else Status(location=location)
+    if status is None or (status.location, status.enabled_at) != (location, settings.enabled_at):
+        return Status(location=location, enabled_at=settings.enabled_at)
+    return status
 
 
 def read_master_key(view: StoreView, settings: Settings) -> str:
@@ -48,7 +50,7 @@ def read_master_key(view: StoreView, settings: Settings) -> str:
 
 
 def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
-    """Return where this cluster writes. Raises FailedPrecondition if a secret is missing, or a key was replaced."""
+    """Return this cluster's destination. Raises FailedPrecondition if a secret is missing, or a key was replaced."""
     read_master_key(view, settings)
     return build_destination(settings, view.find_secret_by_name)
 

@@ -37,6 +37,7 @@ from swarmbus.kit.state.view import StoreView
 
 CLUSTER: Final = "cluster"
 FIRST_COPY_S: Final = 3600.0
+CHANGE_DELAY_MAX_S: Final = 600.0
 STATE_AGE_MAX_S: Final = 26 * 3600.0
 """The leader uploads an unchanged state once a day."""
 _SEPARATORS: Final = str.maketrans(dict.fromkeys("/:@,\"'()[]", " "))
@@ -52,10 +53,17 @@ def build_report(view: StoreView, now: float) -> BackupReport:
         names = ((STATE_KIND, CLUSTER), (IMAGES_KIND, CLUSTER), *((x.kind, x.name) for x in list_coverage(view, now)))
         items = (BackedUpItem(kind=kind, name=name, problem="cluster backups are not enabled") for kind, name in names)
         return BackupReport(mode=settings.mode if settings else Mode.DISABLED, at=now, items=tuple(items), gaps=gaps)
-    coverage = _list_all_coverage(view, settings, now)
+    coverage, status = _list_all_coverage(view, settings, now), get_status(view, settings)
+    pending = {STATE_KIND: status.state.pending_since, IMAGES_KIND: status.images.pending_since}
     items = (
         BackedUpItem(
-            kind=x.kind, name=x.name, as_of=x.as_of, problem=x.problem, is_warning=x.is_warning, **x.remedy.fields
+            kind=x.kind,
+            name=x.name,
+            as_of=x.as_of,
+            problem=x.problem,
+            is_copying=bool(pending.get(x.kind)) or not (x.as_of or x.problem),
+            is_warning=x.is_warning,
+            **x.remedy.fields,
         )
         for x in coverage
     )
@@ -98,6 +106,8 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
     status = get_status(view, settings)
     state, images = _get_upload_coverage(STATE_KIND, status.state), _get_upload_coverage(IMAGES_KIND, status.images)
     due_at = state.as_of + STATE_AGE_MAX_S if state.as_of else settings.enabled_at + FIRST_COPY_S
+    if state.as_of and status.state.pending_since:
+        due_at = min(due_at, status.state.pending_since + CHANGE_DELAY_MAX_S)
     if not state.problem and now > due_at:
         last = f"the last one is from {format_timestamp(state.as_of)}" if state.as_of else "none exists yet"
         state = replace(
@@ -108,6 +118,11 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
     except FailedPrecondition as error:
         remedy = suggest("run ", _ENABLE_AGAIN, " with your recovery kit")
         state = replace(state, problem=f"cannot back up the cluster's state: {error}", remedy=remedy)
+    if status.pruning.error and not images.problem:
+        problem = f"the daily check of the backed-up images failed: {status.pruning.error}"
+        images = replace(
+            images, problem=problem, remedy=_CHECK_DESTINATION, is_unreachable=status.pruning.is_unreachable
+        )
     if status.missing_images and not images.problem:
         names = format_name_list(list(map(format_image, status.missing_images)))
         remedy = suggest("deploy their stacks again, or run ", swarmctl("image push", Placeholder("IMAGE")))

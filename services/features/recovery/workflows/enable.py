@@ -19,7 +19,6 @@ from swarmbus.features.recovery.messages import STATE_KIND, BackupReport
 from swarmbus.features.recovery.records import (
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
-    STATUS_NAME,
     Mode,
     Predecessor,
     Settings,
@@ -53,7 +52,7 @@ from swarmbus.kit.model.states import Role
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 POLL_S: Final = 1.0
-RETRY_WAIT_S: Final = 75.0
+RETRY_WAIT_S: Final = 140.0
 """A failing copy is retried within this time, so a problem that lasts longer isn't from the earlier settings."""
 _DESTINATION_HINT: Final = "use s3://HOST/BUCKET, s3://BUCKET/PATH, or sftp://USER@HOST/DIRECTORY"
 
@@ -107,8 +106,6 @@ async def _apply_settings(
     was_emptied = is_running and had_copy and not is_in_catalog
     if was_emptied or not is_running:
         settings = replace(settings, enabled_at=await fetch_cluster_time(context))
-        with suppress(NotFound):
-            await context.client.resources.remove(STATUS_NAME)
     await write_settings(context, settings)
     if was_emptied:
         context.output.print_to_stderr(f"warning: {to} has lost this cluster's backups, so they start again")
@@ -120,10 +117,15 @@ async def _apply_settings(
 
 async def wait_for_first_copy(context: Context, timeout_s: float | None) -> BackupReport:
     """Return the report once every item has a copy or a lasting problem. Raises DeadlineExceeded."""
-    started_at, printed = context.clock.monotonic(), ""
+    started_at, printed = await fetch_cluster_time(context), ""
     while True:
-        report, waited_s = await fetch_report(context), context.clock.monotonic() - started_at
-        pending = [x for x in report.items if (waited_s < RETRY_WAIT_S if x.is_failing else not (x.as_of or x.problem))]
+        report = await fetch_report(context)
+        waited_s = report.at - started_at
+        pending = [
+            each
+            for each in report.items
+            if (waited_s < RETRY_WAIT_S if each.is_failing else each.is_copying and each.as_of < started_at)
+        ]
         if not pending or report.mode != Mode.ENABLED:
             return report
         text = pending[0].title + (f" and {len(pending) - 1} more" if pending[1:] else "")

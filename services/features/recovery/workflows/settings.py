@@ -26,6 +26,7 @@ from swarmbus.features.recovery.records import (
 )
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.operations.context import Context, fetch_cluster_time
 
@@ -78,7 +79,11 @@ async def store_secrets(context: Context, values: Mapping[str, str]) -> None:
     stored = (await _fetch_secrets(context, values)).values
     for name, value in values.items():
         if name not in stored:
-            await context.client.secrets.create(SecretSpec(annotations=Annotations(name=name), data=value.encode()))
+            # After a downgrade, only this label keeps operators from mounting the master key.
+            labels = {LEGACY_SYSTEM_LABEL: ""} if name in {MASTER_KEY_SECRET, DATA_KEY_SECRET} else {}
+            await context.client.secrets.create(
+                SecretSpec(annotations=Annotations(name=name, labels=labels), data=value.encode())
+            )
         elif stored[name] != value.encode():
             await context.client.secrets.rotate(name, value.encode())
 

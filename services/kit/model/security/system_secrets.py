@@ -53,4 +53,4 @@ def find_label_purpose(labels: Mapping[str, str]) -> str:
 
 def _find_feature_purpose(secret: Secret) -> str:
     by_name = (each.purpose for each in list_system_secret_types() if each.matches_name(secret.name))
-    return find_label_purpose(secret.spec.annotations.labels) or next(by_name, "")
+    return next(by_name, "") or find_label_purpose(secret.spec.annotations.labels)
