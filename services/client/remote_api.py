@@ -21,13 +21,15 @@ from swarmbus.client.credential import managers_among, read_credential, save_cre
 from swarmbus.kit.bus.api import Bus, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.identity import Identity
+from swarmbus.kit.bus.join_endpoint import fetch_join_info
 from swarmbus.kit.bus.node_key import derive_key_pair
-from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import Distrusted, InvalidArgument, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.objects import ManagerPeer
+from swarmbus.kit.model.security.tokens import compute_root_ca_digest
 from swarmbus.kit.model.security.users import format_expiry
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import Clock
@@ -75,6 +77,26 @@ class RemoteApi:
             if isinstance(found, Unauthenticated) or not found.is_answer or self._clock.monotonic() >= deadline:
                 raise found
             await back_off.wait()  # A manager responded but has no leader yet, so wait and retry.
+
+    async def switch_cluster(self, bus: Bus, address: str, ca_digest: str) -> None:
+        """Point the credential file at the cluster that has replaced its own, as after a recovery.
+
+        The file changes only if that cluster has the CA with this digest, and accepts the user's key.
+        """
+        info = await fetch_join_info(bus, derive_node_ports(address, path="ADDRESS").join)
+        if compute_root_ca_digest(info.roots) != ca_digest:
+            raise Unauthenticated(f"the CA of the cluster at {address} has another digest: check both with an admin")
+        # A recent refresh time keeps the connection from writing the file.
+        self.credential = replace(
+            self.credential, roots=info.roots, managers=info.managers, learnt_at=self._clock.wall()
+        )
+        connection = await self.dial(bus, RESPONSE_TIMEOUT_S)
+        try:
+            reply = await connection.call(control.GET_CLUSTER, control.GetRequest(ref="", stale=True))
+        finally:
+            await connection.close()
+        self.credential = replace(self.credential, cluster_id=reply.cluster.id, learnt_at=0.0)
+        save_credential(self.credential, self.file)
 
     async def _connect_to_any(self, bus: Bus) -> Connection | SwarmError:
         """Try the managers with staggered starts, and return the first connection."""

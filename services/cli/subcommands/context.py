@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -67,6 +68,31 @@ def _save_credential(contexts: SavedContexts, name: str, source: str) -> str:
 def _delete_credential(contexts: SavedContexts, name: str) -> None:
     if contexts.addresses.get(name) == contexts.get_credential_path(name):
         Path(contexts.get_credential_path(name)).unlink(missing_ok=True)
+
+
+def _add_update_arguments(parser: CommandParser) -> None:
+    parser.add_argument("name", metavar="CONTEXT", help="name of a context with a credential, or a credential file")
+    parser.add_argument("address", metavar="ADDRESS", help="remote API of a new manager, as HOST:PORT")
+    parser.add_argument(
+        "--ca-digest", required=True, metavar="DIGEST", help="digest of the new CA, from the recovery's report"
+    )
+
+
+async def _update_context(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.client.remote_api import RemoteApi  # noqa: PLC0415 - only needed for credentials
+    from swarmbus.kit.bus.zmq import ZmqBus  # noqa: PLC0415
+    from swarmbus.kit.messages.method import USER  # noqa: PLC0415
+
+    file = SavedContexts().addresses.get(flags.name, flags.name)
+    if not os.path.isfile(file):
+        hint = "for a context that uses ssh, run `swarmctl context add NAME ssh://USER@NEW_HOST`"
+        raise UsageError(f"{flags.name!r} is neither a context with a credential nor a credential file", hint)
+    remote, bus = RemoteApi(file, context.clock), ZmqBus(clock=context.clock, process=USER)
+    try:
+        await remote.switch_cluster(bus, flags.address, flags.ca_digest)
+    finally:
+        await bus.close()
+    context.output.print_to_stderr(f"{flags.name} now connects to {remote.through} as {remote.credential.user}")
 
 
 def _add_name_argument(parser: CommandParser) -> None:
@@ -136,6 +162,13 @@ COMMANDS = (
     ),
     Command(
         name="use", summary="set the current context", arguments=_add_name_argument, run=_use_context, needs_node=False
+    ),
+    Command(
+        name="update",
+        summary="connect a credential to a recovered cluster",
+        arguments=_add_update_arguments,
+        run=_update_context,
+        needs_node=False,
     ),
     Command(name="ls", summary="list contexts", run=_list_contexts, aliases=("list",), needs_node=False),
     Command(

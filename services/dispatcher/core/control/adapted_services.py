@@ -100,14 +100,14 @@ def list_host_ports(spec: ServiceSpec) -> set[str]:
 
 def _keep_satisfiable(constraints: Sequence[str], nodes: Sequence[Node], pinned: Sequence[Node]) -> tuple[str, ...]:
     """Return the constraints that some node and all pinned nodes satisfy together, and those that stop a service."""
-    kept = []
+    remaining = []
     for text in constraints:
         if text in {HELD, STANDBY}:
-            kept.append(text)
+            remaining.append(text)
         elif (matching := filter_nodes(nodes, [text])) and len(filter_nodes(pinned, [text])) == len(pinned):
-            kept.append(text)
+            remaining.append(text)
             nodes = matching
-    return tuple(kept)
+    return tuple(remaining)
 
 
 def _adapt_constraints(
@@ -115,11 +115,11 @@ def _adapt_constraints(
 ) -> ServiceSpec:
     name, placement = spec.annotations.name, spec.task.placement
     capable = [node for node in nodes if can_run_task(node, spec.task)] or nodes
-    kept = _keep_satisfiable(placement.constraints, capable, pinned)
-    for dropped in (each for each in placement.constraints if each not in kept):
+    remaining = _keep_satisfiable(placement.constraints, capable, pinned)
+    for dropped in (each for each in placement.constraints if each not in remaining):
         text = f"service {name} no longer has the constraint {dropped}, which no suitable node satisfies"
         notes.append(Note(text=text, remedy=suggest("if a stack file has it, change it there before you deploy")))
-    return with_placement(spec, replace(placement, constraints=kept))
+    return with_placement(spec, replace(placement, constraints=remaining))
 
 
 def _adapt_replicas(spec: ServiceSpec, nodes: Sequence[Node], pinned: Sequence[Node], notes: list[Note]) -> ServiceSpec:

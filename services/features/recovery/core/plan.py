@@ -31,11 +31,12 @@ from swarmbus.dispatcher.core.tasks.started_versions import STARTED_VERSIONS, co
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
 from swarmbus.features.recovery.core.plan_holds import (
     carry_over_tasks,
+    find_external_volume,
     find_workers,
     hold_service,
     is_unfinished,
     list_awaited_jobs,
-    stop_worker,
+    stop_service,
 )
 from swarmbus.features.recovery.core.plan_placement import (
     could_run,
@@ -44,8 +45,10 @@ from swarmbus.features.recovery.core.plan_placement import (
     iter_slot_volumes,
     list_usable_nodes,
 )
-from swarmbus.features.recovery.records import Settings, decode_record, is_recovery_object
+from swarmbus.features.recovery.records import is_recovery_object
 from swarmbus.features.volume_backups.core.cluster_jobs import HOOKS, KEEP, SCHEDULE, list_overrides
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
+from swarmbus.features.volume_backups.spec.destinations import format_retention
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.backup import StoredObject
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId
@@ -66,6 +69,8 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, with_all_paused
 from swarmbus.kit.model.restored_services import restores_previous_spec
+from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.security.tokens import compute_root_ca_digest
 from swarmbus.kit.model.security.users import KIND as USER_KIND
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.specs import Mount, ServiceSpec
@@ -78,8 +83,13 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
-from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
+from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
+from swarmbus.kit.model.workloads.system_tasks import (
+    ImageStore,
+    StackImageStore,
+    classify_system_task,
+    is_system_service,
+)
 from swarmbus.kit.model.workloads.writers import (
     find_database_conflict,
     has_anti_affinity,
@@ -129,6 +139,17 @@ def plan_recovery(
     return _Planner(saved, current, claimed, is_rehearsal=is_rehearsal).build_plan(newest, now)
 
 
+def describe_user_access(cluster: Cluster, nodes: Sequence[Node]) -> Note:
+    """Return the step after which the credentials of the lost cluster's users work in this one."""
+    address = min((each.remote_addr for each in nodes if each.remote_addr), default=Placeholder("HOST:PORT"))
+    digest = compute_root_ca_digest(cluster.root_ca.ca_cert)
+    command = swarmctl("context update", Placeholder("CONTEXT"), address, "--ca-digest", digest)
+    return Note(
+        text="users keep their keys and tokens, but the cluster has a new CA",
+        remedy=suggest("each user runs ", command),
+    )
+
+
 class _Planner:
     def __init__(
         self, saved: Sequence[Object], current: Sequence[Object], claimed: Collection[str], *, is_rehearsal: bool
@@ -141,6 +162,9 @@ class _Planner:
         self._names = {(type(each), name): each for each in current if (name := get_unique_name(each))}
         self._pins = {get_volume_key(each.held): each for each in _select(current, LocalVolume) if each.kept}
         self._files: dict[str, Secret | Config] = {each.id: each for each in saved if isinstance(each, Secret | Config)}
+        self._expiries = {each.id: end for each in _select(saved, Config) if (end := parse_expiry_record(each))}
+        volumes = [(get_volume_key(each.held), each.kept) for each in _select(saved, LocalVolume)]
+        self._unpinned = {key for key, _ in volumes} - {key for key, is_pinned in volumes if is_pinned}
         self._lost = _select(saved, Node)
         self._nodes, self._notes = inherit_labels(_select(saved, Service), self._lost, list_usable_nodes(current))
         self._tasks: dict[ServiceId, list[Task]] = {}
@@ -179,7 +203,11 @@ class _Planner:
             *self._iter_lost_volumes(own),
             *((each,) for key in records if key in self._claimed for each in records[key]),
             *(group for each, group in groups if not _is_image_store(each)),
+            # A stack that expired any earlier would lose the networks and secrets that its services refer to.
+            *((self._files[key],) for key in self._expiries if self._is_missing(self._files[key])),
         ]
+        expired = [each for each in self._expiries.values() if each.at <= now]
+        self._idle.update(each.id for each in own for end in expired if end.includes(each.spec.annotations.labels))
         self._find_waiting_dependents(own, records)
         first = [*self._iter_foundation(cluster), *(group for each, group in groups if _is_image_store(each))]
         users = [each for each in _select(newest, Extension) if each.name == USER_KIND and not self._is_saved(each)]
@@ -211,6 +239,9 @@ class _Planner:
     def _find_namesake(self, obj: Object) -> Object | None:
         """Return the other object of this cluster that has a saved object's name. An image store is renamed instead."""
         found = self._names.get((type(obj), get_unique_name(obj)))
+        if isinstance(obj, Secret | Config) and obj.superseded_by:
+            latest = self._names.get((type(obj), obj.name.lower()))
+            found = None if latest is None or latest.id in self._files else latest
         return None if found is None or (type(obj), obj.id) in self._existing or _is_image_store(found) else found
 
     def _is_missing(self, obj: Object) -> bool:
@@ -235,7 +266,7 @@ class _Planner:
             annotations = replace(store.spec.annotations, name=f"{store.name}-{store.id[:6]}")
             yield (replace(store, spec=replace(store.spec, annotations=annotations)),)
         for obj in self._saved:
-            is_later = is_user_resource(obj) or STARTED_VERSIONS.get_key(obj)
+            is_later = is_user_resource(obj) or STARTED_VERSIONS.get_key(obj) or obj.id in self._expiries
             is_plain = isinstance(obj, Secret | Config | Network | Volume | Extension | Resource)
             if is_plain and not is_later and not is_recovery_object(obj) and self._is_missing(obj):
                 yield (obj,)
@@ -269,15 +300,14 @@ class _Planner:
         copy, schedule, overrides = job.spec.task.copies, get_cron_schedule(job), list_overrides(job.spec)
         flags: list[str] = []
         if HOOKS in overrides and copy is not None:
-            flags += (f"--before={copy.before}", f"--after={copy.after}", "--stop" if copy.stop else "--no-stop")
+            flags += ("--stop",) if copy.stop else (f"--before={copy.before}", f"--after={copy.after}")
         if SCHEDULE in overrides and schedule is not None:
             flags += ("--schedule", schedule.cron, "--schedule-time-zone", schedule.time_zone)
         if KEEP in overrides:
-            flags += ("--keep", ",".join(each.removeprefix("--keep-") for each in backup.keep))
-        for settings in filter(None, (decode_record(each, Settings) for each in self._current)):
-            command = swarmctl("volume backup", backup.volume.name, "--to", settings.format_location(), *flags)
-            text = f"the cluster's backups of volume {backup.volume.name} have the default settings again"
-            self._note(text, suggest("to restore yours, run ", command))
+            flags += ("--keep", format_retention(backup.keep))
+        command = swarmctl("volume backup", backup.volume.name, "--to", CLUSTER_DESTINATION, *flags)
+        text = f"the cluster's backups of volume {backup.volume.name} have the default settings again"
+        self._note(text, suggest("to restore yours, run ", command))
 
     def _settle(self, service: Service, now: float) -> Service:
         """Return a service with the version that was serving, and without a scheduled run to finish or to catch up on."""
@@ -326,8 +356,13 @@ class _Planner:
             return change_specs(service, _require_directories)
         slots = [{self._pins[key].node_id for key in keys if key in self._pins} for keys in iter_slot_volumes(service)]
         pinned = [] if is_claimed else [node for ids in slots for node in self._nodes if node.id in ids]
-        service, notes = adapt_service(service, self._nodes, pinned=pinned, keeps_replicas=is_claimed)
+        service, notes = adapt_service(
+            service, self._nodes, pinned=pinned, keeps_replicas=is_claimed or is_retained(service.spec.annotations)
+        )
         self._notes += notes
+        if not (is_claimed or is_system_service(service.spec)):
+            for key in sorted(next(iter_slot_volumes(service), set()) & self._unpinned):
+                self._note(f"volume {key.name} starts empty, because only pinned volumes are backed up")
         for mount in filter(_is_data_directory, service.spec.task.container.mounts):
             text = f"service {service.name} needs the host path {mount.source}, which is not in the backups"
             self._note(text, suggest("if the new host lacks it, copy it there, or create it to start without its data"))
@@ -345,8 +380,11 @@ class _Planner:
                 result[service.id], command = hold_service(service)
                 text = f"job {service.name} had not completed before the loss, and is not run again"
                 self._note(text, suggest("to run it, deploy it again or run ", command))
+            elif self._is_rehearsal and self._is_running(service) and (volume := find_external_volume(service.spec)):
+                result[service.id], note = stop_service(service, f"it would use the original data in {volume}")
+                self._notes.append(note)
             elif service.id in workers and is_unfinished(service, self._tasks.get(service.id, ()), is_awaited=True):
-                result[service.id], note = stop_worker(service)
+                result[service.id], note = stop_service(service, "it is a worker")
                 self._notes.append(note)
             elif self._is_running(service) and (obstacle := self._find_obstacle(service, exclusive)):
                 result[service.id], command = hold_service(service)
@@ -358,7 +396,7 @@ class _Planner:
         return list(result.values())
 
     def _find_obstacle(self, service: Service, exclusive: Sequence[Service]) -> str:
-        """Return why no node can run a service. ``exclusive`` has the earlier services with host ports or databases."""
+        """Return the reason that no node can run a service. ``exclusive`` has the earlier services with host ports or databases."""
         task = service.spec.task
         nodes = filter_nodes(self._nodes, task.placement.constraints)
         offered = {each.kind for node in nodes for each in node.description.resources.generic}
@@ -372,7 +410,7 @@ class _Planner:
         return ""
 
     def _iter_storable(self, services: Sequence[Service]) -> Iterator[Service]:
-        """Yield the services that the store accepts. One that it rejects would fail its whole batch."""
+        """Yield the services that the store accepts. A rejected service would fail its whole batch."""
         ports, holders = PortIndex(), {each.id: each for each in _select(self._current, Service)}
         for each in holders.values():
             ports.add(each)
@@ -387,7 +425,7 @@ class _Planner:
                 if (kind := classify_system_task(service.spec)) is None or type(kind) is not type(
                     classify_system_task(rival.spec)
                 ):
-                    remedy = suggest("run ", swarmctl("service rm", rival.name), ", then recover again")
+                    remedy = suggest("run ", swarmctl("service rm", rival.name), f", then deploy {service.name} again")
                     self._note(f"{failure} service {rival.name} has its name or port", remedy, is_failure=True)
             elif errors := find_service_errors(service.spec, service.spec):
                 self._note(
@@ -424,10 +462,8 @@ class _Planner:
             users = [each for each in services if not each.spec.task.copies and can_mount_volume(each.spec.task, key)]
             if pin is None and not any(map(self._is_missing, users)):
                 continue  # No service needs the volume, or the user has discarded it since.
-            if not volume.held.made_at or (
-                users and all(EXPIRY_LABEL in each.spec.annotations.labels for each in users)
-            ):
-                self._note(f"volume {key.name} starts empty, because it was new or belongs to a preview")
+            if any(each.includes_volume(key) for each in self._expiries.values()):
+                self._note(f"volume {key.name} starts empty, because previews are not backed up")
                 continue
             for user in (each for each in users if any(key in keys for keys in iter_slot_volumes(each))):
                 self._idle.add(user.id)

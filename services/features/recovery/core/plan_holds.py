@@ -23,9 +23,10 @@ from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_job
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
-from swarmbus.kit.model.states import DependencyCondition, RestartCondition, TaskState
+from swarmbus.kit.model.states import DependencyCondition, MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import recognize_database
+from swarmbus.kit.model.storage.local_volumes import is_stored_on_node
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
@@ -48,15 +49,27 @@ def hold_service(service: Service) -> tuple[Service, Remedy]:
     return change_specs(service, hold), swarmctl("service update --constraint-rm", HELD, service.name)
 
 
-def stop_worker(service: Service) -> tuple[Service, Note]:
-    """Return a worker as a rehearsal restores it. An autoscaled one is pinned, so that its queue doesn't wake it."""
+def stop_service(service: Service, reason: str) -> tuple[Service, Note]:
+    """Return a service that a rehearsal doesn't start. An autoscaled one is pinned, so that nothing wakes it."""
     if isinstance(service.spec.mode, Replicated):
         stopped = replace(change_specs(service, lambda spec: with_fixed_replicas(spec, 0)), scale=None)
         command = format_scale_command(service.spec)
     else:
         stopped, command = hold_service(service)
-    text = f"worker {service.name} is not started in a rehearsal, but a deployment can start it"
-    return stopped, Note(text=text, remedy=suggest("to start it, run ", command))
+    text = f"service {service.name} is not started in a rehearsal, because {reason}"
+    return stopped, Note(
+        text=text, remedy=suggest("to start it, run ", command, "; a deployment of its stack can start it too")
+    )
+
+
+def find_external_volume(spec: ServiceSpec) -> str:
+    """Return a mounted volume that is stored outside the nodes, where the original cluster may be using it."""
+    for mount in spec.task.container.mounts:
+        is_remote = not is_stored_on_node(mount.volume_driver, mount.volume_driver_options)
+        is_remote = is_remote and mount.volume_driver_options.get("type") not in {"tmpfs", "ramfs"}
+        if mount.type is MountType.CLUSTER or (is_remote and not mount.read_only):
+            return mount.source or mount.target
+    return ""
 
 
 def list_awaited_jobs(services: Sequence[Service]) -> set[str]:
@@ -90,7 +103,7 @@ def carry_over_tasks(service: Service, tasks: Sequence[Task], nodes: Sequence[No
 
 
 def find_workers(services: Sequence[Service], files: Mapping[str, bytes]) -> set[ServiceId]:
-    """Return the services that publish no port, and that no such service needs. ``files`` has the secrets and configs.
+    """Return the services that publish no port, and that no server needs. ``files`` has the secrets and configs.
 
     In doubt, a service is a worker: a site without its backend only fails its check, but a worker can email customers.
     """
