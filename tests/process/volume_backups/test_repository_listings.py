@@ -1,0 +1,67 @@
+"""Tests that a listing names the cause of its failure, against MinIO and OpenSSH, without a cluster."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from tempfile import mkdtemp
+
+import pytest
+
+from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.programs.restic import STALL_S, ResticRepository
+from swarmbus.features.volume_backups.records import RECOVERY_KEY
+from swarmbus.kit.model.storage.volume_copies import CACHE
+from tests.support.hosts.ports import free_port
+from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.third_party.minio import CREDENTIALS, run_minio
+from tests.support.third_party.restic_repository import create_repository
+from tests.support.third_party.restic_versions import find_restic
+
+pytestmark = pytest.mark.process
+
+
+def build_repository(base: Path, where: str, secrets: dict[str, str], stall_s: float = STALL_S) -> ResticRepository:
+    directory = Path(mkdtemp(dir=base))
+    for name, value in {RECOVERY_KEY: "key", **secrets}.items():
+        (directory / name).touch(0o600)
+        (directory / name).write_text(value)
+    environment = {
+        "PATH": os.environ["PATH"],
+        "SWARMBUS_RUNTIME_RESTIC": str(find_restic("newest").parents[1]),
+        "SWARMBUS_SECRETS_DIR": str(directory),
+        CACHE: mkdtemp(dir=base),
+    }
+    return ResticRepository("data", where, None, environment, stall_s, hides_name=False)
+
+
+def test_s3_listing_reports_cause_of_failure(tmp_path: Path) -> None:
+    login = dict(zip(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), CREDENTIALS.values(), strict=True))
+    with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as where:
+        build_repository(tmp_path, where, login).open()
+        for suffix, changed, failure in (
+            ("", {}, None),
+            ("-other-bucket", {}, ListingFailure.NO_REPOSITORY),
+            ("/other-prefix", {}, ListingFailure.NO_REPOSITORY),
+            ("", {RECOVERY_KEY: "other"}, ListingFailure.WRONG_KEY),
+            ("", {"AWS_ACCESS_KEY_ID": "other"}, ListingFailure.REJECTED_CREDENTIALS),
+            ("", {"AWS_SECRET_ACCESS_KEY": "other"}, ListingFailure.REJECTED_CREDENTIALS),
+        ):
+            listing = build_repository(tmp_path, where + suffix, login | changed).read_listing()
+            assert listing.failure is failure, listing.message
+    assert build_repository(tmp_path, where, login, stall_s=0.5).read_listing().failure is ListingFailure.UNREACHABLE
+
+
+@pytest.mark.skipif(bool(MISSING), reason=MISSING)
+def test_sftp_listing_accepts_pasted_key_and_reports_cause_of_failure(tmp_path: Path) -> None:
+    def read_listing(key: str) -> Listing:
+        where = f"sftp://root@127.0.0.1:{nas.port}{tmp_path}/backups"
+        return build_repository(tmp_path, where, {"SSH_KEY": key}).read_listing()
+
+    with SshMachine(tmp_path / "nas", "nas") as nas:
+        key = (nas.directory / "user").read_text()
+        assert read_listing(key).failure is ListingFailure.NO_REPOSITORY
+        create_repository(tmp_path / "backups" / "data", "key")
+        assert read_listing(key.strip()) == read_listing(key.replace("\n", "\r\n")) == Listing()
+        assert read_listing((nas.directory / "host").read_text()).failure is ListingFailure.REJECTED_CREDENTIALS
+    assert read_listing(key).failure is ListingFailure.UNREACHABLE

@@ -1,0 +1,204 @@
+"""Backups with the recovery key, with a real restic and a backup store that records its requests."""
+
+from __future__ import annotations
+
+import hmac
+import mmap
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from swarmbus.features.volume_backups.core.branches import Snapshot
+from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
+from swarmbus.features.volume_backups.programs import restoring, uploading
+from swarmbus.features.volume_backups.programs.change_detection import fingerprint_tree, settle_timestamps
+from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
+from swarmbus.features.volume_backups.records import CLUSTER_RETENTION, RECOVERY_KEY, SKIP_UNCHANGED
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.objects import SavedVolume
+from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot
+from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, VOLUME_PATH_VARIABLE
+from tests.shell.volume_backups import test_backup_job
+from tests.shell.volume_backups.test_backup_branches import restore
+from tests.shell.volume_backups.test_backup_job import Job
+from tests.support.third_party.restic_repository import create_repository
+from tests.support.third_party.restic_versions import find_restic
+
+pytestmark = pytest.mark.system
+user_job = test_backup_job.job
+DAY_S = 86400
+
+
+@pytest.fixture
+def job(user_job: Job, monkeypatch: pytest.MonkeyPatch) -> Job:
+    monkeypatch.setenv("PATH", f"{find_restic('newest').parent}:{os.environ['PATH']}")
+    monkeypatch.setenv(SKIP_UNCHANGED, "1")
+    monkeypatch.setattr(uploading, "settle_timestamps", Mock())  # It would flush the files of all other tests.
+    (user_job.base_dir / "secrets" / RECOVERY_KEY).write_text("key\n")
+    # Existing kits depend on this derivation.
+    user_job.stored = user_job.stored.with_name(hmac.digest(b"key", b"repository:data", "sha256").hex()[:32])
+    create_repository(user_job.stored, "key")
+    return user_job
+
+
+@contextmanager
+def use_user_job(job: Job) -> Iterator[None]:
+    key = (job.base_dir / "secrets" / RECOVERY_KEY).rename(job.base_dir / RECOVERY_KEY)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv(SKIP_UNCHANGED)
+        yield
+    key.rename(job.base_dir / "secrets" / RECOVERY_KEY)
+
+
+def save(job: Job, later_s: float = 0.0) -> list[str]:
+    """Run the job on a volume that is in use, and return its requests."""
+    requests: list[str] = []
+    job.store.on_request = requests.append
+    for name in (MESSAGE_FILE, "saved"):
+        (job.base_dir / name).unlink(missing_ok=True)
+    uploading.back_up_volume(job.repository(), job.volume, CLUSTER_RETENTION, time.time() + later_s, is_quiesced=False)
+    return requests
+
+
+def test_unchanged_volume_is_uploaded_daily_or_with_new_settings(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert save(job)
+    with use_user_job(job):
+        save(job)
+    assert not save(job)
+    assert {*job.reported_ids()} == job.stored_ids()
+    (job.base_dir / "secrets" / "AWS_ACCESS_KEY_ID").write_text("rotated")
+    assert save(job)
+    monkeypatch.setenv(SKIP_UNCHANGED, "2")
+    assert sum("/keys/ " in each for each in save(job)) == 3, "restic starts to upload, to tag, and to verify"
+    assert save(job, DAY_S)
+    assert not save(job, DAY_S)
+    summaries = [each["summary"] for each in msgspec.json.decode(job.run_restic("snapshots", "--json"))]
+    assert [each["files_unmodified"] for each in summaries] == [0, 1, 1, 0], "the daily upload reads every file"
+
+
+def test_change_during_upload_causes_another_upload(job: Job) -> None:
+    job.store.on_request = lambda line: "POST" in line and "/index/" in line and (job.volume / "late").touch()
+    assert job.save().id != job.save().id
+
+
+def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploading, "_check_databases", lambda *_: ["inconsistent"])
+    save(job)
+    assert not save(job)
+    assert job.message() == "inconsistent"
+    away = job.stored.rename(job.base_dir / "away")
+    for later_s in (DAY_S, 0):
+        with pytest.raises(SwarmError, match="is missing"):
+            save(job, later_s)
+    away.rename(job.stored)
+    with monkeypatch.context() as patch:
+        patch.setattr(uploading, "list_expired_snapshots", Mock(side_effect=FailedPrecondition("denied")))
+        save(job)
+    assert "denied" in job.message()
+    assert save(job)
+    assert job.message() == "inconsistent"
+
+
+def test_upload_plan_replaces_fingerprint_and_time(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    for as_of, (fingerprint, uploads) in enumerate((("a", True), ("a", False), ("", True), ("", True))):
+        plan = UploadPlan(fingerprint=fingerprint, as_of=as_of)
+        monkeypatch.setattr(uploading, "plan_upload", Mock(return_value=plan))
+        (job.volume / "heartbeat").write_text(str(as_of))
+        assert bool(save(job)) == uploads
+        assert msgspec.json.decode((job.base_dir / "saved").read_bytes(), type=list[SavedVolume])[-1].at == as_of
+
+
+def test_reads_write_nothing_and_ignore_exclusive_lock(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    saved, locks = job.save(), {}
+    job.store.on_request = lambda line: (
+        line.startswith("DELETE") and locks.update({x: x.read_bytes() for x in (job.stored / "locks").iterdir()})
+    )
+    job.repository().run("check")
+    [(path, content)] = locks.items()
+    path.write_bytes(content)
+    methods = set()
+    job.store.on_request = lambda line: methods.add(line.split()[0])
+    repository = job.repository("n2")
+    [snapshot] = repository.read_listing().snapshots
+    assert snapshot.size_bytes == len("rows")
+    assert not repository.is_snapshot_empty(snapshot)
+    assert restoring.read_snapshot_file(repository, saved.id, "table") == "rows"
+    shutil.rmtree(job.volume)
+    monkeypatch.setenv(VOLUME_PATH_VARIABLE, str(job.volume))
+    restoring.run_restore_task(repository, "", time.time(), verify=True, read_all=True, has_dump=False)
+    assert (job.volume / "table").read_text() == "rows"
+    assert methods == {"GET", "HEAD"}
+    repository.probe()
+    assert "POST" in methods, "a probe verifies write access"
+
+
+def test_restore_causes_no_branch_conflict_in_other_job(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = job.save()
+    with use_user_job(job):
+        job.save()
+    restore(job, monkeypatch, first.id)
+    with use_user_job(job):
+        job.save()
+        assert not job.message()
+    job.save()
+    with use_user_job(job):
+        restore(job, monkeypatch)
+    good = job.save()
+    assert not job.message()
+    (job.volume / "table").unlink()
+    job.save()
+    assert parse_conflicting_snapshot(job.message())[:8] == good.id, "the restore applies only once"
+
+
+def test_cluster_job_prunes_and_reports_only_remaining_snapshots(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploading, "_CLUSTER_PRUNE_INTERVAL", 3)
+    for number in range(3):
+        (job.volume / "table").write_text(str(number))
+        last = job.save("--keep-last=1")
+    assert len([*(job.stored / "index").iterdir()]) == 1
+    assert job.save("--keep-last=1") == last
+    assert job.reported_ids() == [*job.stored_ids()] == [last.id]
+
+
+def rewrite_with_same_size_and_time(path: Path) -> None:
+    status = path.stat()
+    path.write_text("ROWS")
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def test_fingerprint_detects_each_kind_of_change(tmp_path: Path) -> None:
+    file = tmp_path / "directory" / os.fsdecode(b"\xff")
+    file.parent.mkdir()
+    file.write_text("rows")
+    (tmp_path / "loop").symlink_to(tmp_path)
+    with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
+        changes: list[Callable[[], object]] = [
+            lambda: rewrite_with_same_size_and_time(file),
+            lambda: tmp_path.chmod(0o750),
+        ]
+        if subprocess.check_output(("stat", "-f", "-c%T", tmp_path), text=True).startswith(("ext", "xfs", "btrfs")):
+            changes += [lambda: mapped.write(b"x")] * 2
+        for change in (*changes, (tmp_path / "loop").unlink):
+            before = fingerprint_tree(tmp_path)
+            settle_timestamps(tmp_path)
+            assert fingerprint_tree(tmp_path) == before
+            change()
+            assert fingerprint_tree(tmp_path) != before
+    assert not fingerprint_tree(tmp_path / "missing")
+
+
+def test_cluster_retention_covers_week_with_few_snapshots() -> None:
+    times = (datetime.fromtimestamp(each, UTC).isoformat() for each in range(0, 12 * DAY_S, 300))
+    snapshots = [Snapshot(id=f"{number:012}", time=each) for number, each in enumerate(times)]
+    kept = {*snapshots} - {*list_expired_snapshots(snapshots, snapshots[-1], CLUSTER_RETENTION)}
+    assert len(kept) <= 90
+    assert min(each.created_at for each in kept) < snapshots[-1].created_at - 7 * DAY_S
