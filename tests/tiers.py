@@ -66,6 +66,7 @@ CI_PATHS = (
     "process/provisioning/test_python_copy.py",
     "process/provisioning/test_uninstall.py",
     "process/raft/",
+    "process/recovery/",
     "process/swarm_migration/",
     "process/upgrades/test_released_databases.py",
     "process/volume_backups/",

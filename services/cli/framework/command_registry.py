@@ -105,8 +105,11 @@ class CommandExtension(Struct, frozen=True, kw_only=True):
     """Flags that a feature adds to a command of the core, and the step that they enable."""
 
     arguments: Callable[[CommandParser], None]
-    prepare: Callable[[Context, argparse.Namespace], Awaitable[None]]
-    """Runs after the command has validated its flags, and before it changes anything. An error stops the command."""
+    prepare: Callable[[Context, argparse.Namespace], Awaitable[Run | None]]
+    """Runs after the command has validated its flags, and before it changes anything. An error stops the command.
+
+    For ``init``, it can return a step to run in the new cluster, whose output and exit code replace the command's.
+    """
 
 
 class CommandsPart(FeaturePart, frozen=True, kw_only=True):
@@ -118,7 +121,7 @@ class CommandsPart(FeaturePart, frozen=True, kw_only=True):
     subcommands: Mapping[str, str] = {}
     """The module whose ``COMMANDS`` follow those of another group, by the name of that group."""
     extensions: Mapping[str, str] = {}
-    """The module whose ``EXTENSION`` extends a command, by the full name of the command. Only ``node drain`` has any."""
+    """The module whose ``EXTENSION`` extends a command, by the name of the command: ``init`` or ``node drain``."""
 
 
 def load_command_extensions(command: str) -> list[CommandExtension]:

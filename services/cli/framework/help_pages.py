@@ -15,6 +15,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl init root@10.0.0.5",
         "swarmctl init --engine --name production root@10.0.0.5",
         "swarmctl init root@10.0.0.5:2222 -- --hostname web1",
+        "swarmctl init root@10.0.0.5 --recover recovery.kit",
     ),
     "swarmctl import docker": (
         "swarmctl import docker --stack shop",

@@ -6,4 +6,7 @@ from typing import Final
 
 from swarmbus.cli.framework.command_registry import CommandsPart
 
-PART: Final = CommandsPart(subcommands={"backup": "swarmbus.features.recovery.cli.backup"})
+PART: Final = CommandsPart(
+    subcommands={"backup": "swarmbus.features.recovery.cli.backup"},
+    extensions={"init": "swarmbus.features.recovery.cli.recover"},
+)

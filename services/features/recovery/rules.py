@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
+from swarmbus.features.recovery.core.progress import decode_progress
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.records import (
     DATA_KEY_SECRET,
@@ -43,4 +45,13 @@ def _protect_keys(view: StoreView, secret: Secret) -> None:
     )
 
 
-PART: Final = RulesPart(restore_object=_pause_restored_backups, check_secret_change=_protect_keys)
+def _list_held_images(resource: Resource) -> Iterator[RecordedImages]:
+    """Keep nodes from freeing the images that a recovery restores before their services."""
+    if (progress := decode_progress(resource)) is not None and progress.held_images:
+        images = tuple(("", each) for each in progress.held_images)
+        yield RecordedImages(is_active=True, has_worked=False, started_at=0.0, images=images, is_rolled_back=False)
+
+
+PART: Final = RulesPart(
+    list_recorded_images=_list_held_images, restore_object=_pause_restored_backups, check_secret_change=_protect_keys
+)

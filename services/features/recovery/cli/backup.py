@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.features.recovery.cli import enable, store_commands
+from swarmbus.features.recovery.cli import enable, recover, store_commands
 
-COMMANDS = (*enable.COMMANDS, *store_commands.COMMANDS)
+COMMANDS = (*enable.COMMANDS, recover.RECOVER, *store_commands.COMMANDS)

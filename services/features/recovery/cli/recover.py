@@ -1,0 +1,88 @@
+"""``swarmctl backup recover`` and ``swarmctl init --recover``: their flags. ``recover_run.py`` has their steps."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Final
+
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command, CommandExtension, Run
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_boolean_flag,
+    add_json_flag,
+    add_repeatable_flag,
+)
+
+_OPTIONS: Final = ("at", "rehearse", "cluster", "location", "backup_secret_file", "backup_secret_env", "json")
+
+
+def _add_options(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--at",
+        metavar="TIME",
+        help="time to recover, such as '3 hours ago' or 2026-12-21T14:30:05+01:00, in UTC unless you specify a time "
+        "zone (default: the newest backups)",
+    )
+    add_boolean_flag(
+        parser,
+        "--rehearse",
+        help="test the recovery: write no backups, and start no workers, scheduled jobs, alerts, or certificate orders",
+    )
+    parser.add_argument("--cluster", metavar="ID", help="cluster to recover, if several have used the kit")
+    parser.add_argument(
+        "--from", dest="location", metavar="DESTINATION", help="location of moved backups (default: the one in the kit)"
+    )
+    add_repeatable_flag(
+        parser, "--backup-secret-file", metavar="VARIABLE=FILE", help="replace a credential of the kit from a file"
+    )
+    add_repeatable_flag(
+        parser,
+        "--backup-secret-env",
+        metavar="VARIABLE",
+        help="replace a credential of the kit from the environment variable of that name",
+    )
+    add_json_flag(parser)
+
+
+def _add_arguments(parser: CommandParser) -> None:
+    parser.add_argument("kit", metavar="KIT", help="file that `backup enable` wrote, or - for standard input")
+    _add_options(parser)
+    add_repeatable_flag(
+        parser, "--backup-secret", metavar="VARIABLE=SECRET", help="replace a credential of the kit from a secret"
+    )
+
+
+def _add_init_arguments(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--recover",
+        dest="kit",
+        metavar="KIT",
+        help="recover a lost cluster with the file that `backup enable` wrote, or - for standard input",
+    )
+    _add_options(parser)
+
+
+def _prepare(context: Context, flags: argparse.Namespace) -> Run:
+    from swarmbus.features.recovery.cli.recover_run import RecoverCommand  # noqa: PLC0415 - slow to import
+
+    return RecoverCommand(flags, context.clock.wall()).run
+
+
+async def _recover(context: Context, flags: argparse.Namespace) -> int | None:
+    return await _prepare(context, flags)(context, flags)
+
+
+async def _prepare_init(context: Context, flags: argparse.Namespace) -> Run | None:
+    if flags.kit is not None:
+        return _prepare(context, flags)
+    if given := [flags.given[each].name for each in _OPTIONS if each in flags.given]:
+        raise UsageError(f"{given[0]} requires --recover", "add --recover KIT")
+    return None
+
+
+RECOVER: Final = Command(
+    name="recover", summary="recover a lost cluster into this new one", arguments=_add_arguments, run=_recover
+)
+EXTENSION: Final = CommandExtension(arguments=_add_init_arguments, prepare=_prepare_init)

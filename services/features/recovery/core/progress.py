@@ -1,0 +1,144 @@
+"""Defines the request, the stored progress, and the report of a recovery.
+
+The progress is a resource instead of a checkpoint, because it outlives its operation: after a failure, the same command
+continues from it. It exists from just before the first restored object, and contains no secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from swarmbus.features.recovery.records import RECOVERY_KIND, Predecessor
+from swarmbus.features.volume_backups.core.data_items import DataItem
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.extensions import ResourceSpec
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.value import Value
+
+PROGRESS_NAME: Final = "recovery:progress"
+
+
+class RecoveryRequest(Value, frozen=True, kw_only=True):
+    at: float | None = None
+    at_text: str = ""
+    """The time as the user wrote it. An age gives another ``at`` whenever the command is repeated."""
+    cluster_id: str = ""
+    is_rehearsal: bool = False
+    replaced: tuple[str, ...] = ()
+    """The variables whose credentials the user has replaced."""
+
+
+class DataResult(Value, frozen=True, kw_only=True):
+    kind: str
+    name: str
+    as_of: float | None = None
+    """The time of the restored copy, if there is one."""
+    problem: str = ""
+    remedy: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+class ItemProgress(Value, frozen=True, kw_only=True):
+    item: DataItem
+    node_id: NodeId
+    result: DataResult | None = None
+
+    @property
+    def is_restored(self) -> bool:
+        return self.result is not None and not self.result.problem
+
+
+class Remark(Value, frozen=True, kw_only=True):
+    """Something that the recovery changed, or couldn't restore."""
+
+    text: str
+    remedy: str = ""
+    is_failure: bool = False
+
+
+class SiteResult(Value, frozen=True, kw_only=True):
+    service: str
+    url: str
+    result: str
+    is_serving: bool
+
+
+class Verification(Value, frozen=True, kw_only=True):
+    at: float
+    sites: tuple[SiteResult, ...] = ()
+    remarks: tuple[Remark, ...] = ()
+
+
+class Progress(Value, frozen=True, kw_only=True):
+    request: RecoveryRequest
+    predecessors: tuple[Predecessor, ...]
+    """The selected cluster, and then its own predecessors."""
+    state_at: float
+    state_warnings: tuple[str, ...] = ()
+    items: tuple[ItemProgress, ...] = ()
+    held_images: tuple[str, ...] = ()
+    """The images that nodes must retain, although their services may not exist yet."""
+    image_remarks: tuple[Remark, ...] | None = None
+    """None until the images are restored."""
+    has_failed_images: bool = False
+    remarks: tuple[Remark, ...] = ()
+    started: tuple[ServiceId, ...] = ()
+    """The services to verify."""
+    unavailable: tuple[str, ...] = ()
+    """The IDs of the services that already failed in the lost cluster."""
+    has_objects: bool = False
+    """Whether the secrets and users are restored. Doing that again would bring back those that were removed since."""
+    service_ids: tuple[ServiceId, ...] = ()
+    """The services that this cluster has had, so that one that is missing now was removed by a user."""
+    is_restored: bool = False
+    """Whether nothing is left to read from the backups."""
+    verification: Verification | None = None
+
+    @property
+    def cluster_id(self) -> str:
+        return self.predecessors[0].cluster_id
+
+    def list_remarks(self) -> Iterator[Remark]:
+        yield from (Remark(text=text) for text in self.state_warnings)
+        yield from self.image_remarks or ()
+        for result in (each.result for each in self.items if each.result is not None):
+            yield from (Remark(text=text) for text in result.warnings)
+            if result.problem:
+                yield Remark(text=result.problem, remedy=result.remedy, is_failure=True)
+        yield from self.remarks
+        yield from self.verification.remarks if self.verification else ()
+
+
+def encode_progress(progress: Progress) -> ResourceSpec:
+    payload = msgspec.json.encode(progress)
+    return ResourceSpec(annotations=Annotations(name=PROGRESS_NAME), kind=RECOVERY_KIND, payload=payload)
+
+
+def decode_progress(resource: Resource) -> Progress | None:
+    if (resource.spec.kind, resource.name) != (RECOVERY_KIND, PROGRESS_NAME):
+        return None
+    try:
+        return msgspec.json.decode(resource.spec.payload, type=Progress)
+    except msgspec.DecodeError:
+        return None
+
+
+def check_same_recovery(progress: Progress, request: RecoveryRequest) -> None:
+    """Raise FailedPrecondition if a request would mix other data into the recovery that has started."""
+    first = progress.request
+    if first.is_rehearsal != request.is_rehearsal:
+        difference = "with --rehearse" if first.is_rehearsal else "without --rehearse"
+    elif first.at != request.at and not (first.at_text and first.at_text == request.at_text):
+        difference = "without --at" if first.at is None else f"with --at {(first.at_text or first.at)!r}"
+    elif not progress.cluster_id.startswith(request.cluster_id):
+        difference = f"with --cluster {progress.cluster_id}"
+    else:
+        return
+    error = FailedPrecondition(f"this cluster already has the data of a recovery {difference}")
+    error.add_note(f"to continue that recovery, run the command {difference}; for another one, use a new cluster")
+    raise error
