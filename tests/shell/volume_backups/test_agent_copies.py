@@ -6,10 +6,16 @@ import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
-from swarmbus.agent.drivers.api import TaskGone
+import pytest
+
+from swarmbus.agent.drivers.api import Failed, TaskGone, Temporary
 from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyController
+from swarmbus.agent.shell.volume_gate import VolumeGate
 from swarmbus.kit.model.specs import VolumeCopy
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.volume_copies import UNUSED_FILE
 from tests.support.oracles.file_trees import scratch_directory, unprivileged
+from tests.support.waiting import scaled
 
 
 def test_offline_backup_reads_volume_in_place_when_parent_directory_is_read_only() -> None:
@@ -27,3 +33,58 @@ def test_offline_backup_reads_volume_in_place_when_parent_directory_is_read_only
             volume.parent.chmod(0o755)
     copies.with_copy_environment.assert_called_once_with(bundle, volume)
     inner.start.assert_awaited_once()
+
+
+HOOKS = VolumeCopy(name="data", before="dump", after="tidy")
+
+
+def build_background_copy(directory: Path) -> tuple[VolumeCopyController, AsyncMock]:
+    """Return the controller of a copy with hooks, on a volume without a running task, and that of its process."""
+    inner = AsyncMock(**{"inspect.side_effect": TaskGone("not started")})
+    copies = Mock(
+        volume_path=AsyncMock(),
+        find_user=AsyncMock(return_value=None),
+        get_task_file_path=lambda _, name: directory / name,
+    )
+    return VolumeCopyController(inner, Mock(id="task"), HOOKS, copies, is_background=True), inner
+
+
+def test_background_copy_skips_hooks_when_no_task_uses_volume(tmp_path: Path) -> None:
+    controller, inner = build_background_copy(tmp_path)
+    asyncio.run(controller.start())
+    inner.start.assert_awaited_once()
+    assert [each.name for each in tmp_path.iterdir()] == [UNUSED_FILE]
+
+
+def test_stopped_background_copy_does_not_wait_for_task_to_run_after_hook(tmp_path: Path) -> None:
+    (tmp_path / "after").touch()
+    asyncio.run(asyncio.wait_for(build_background_copy(tmp_path)[0].shutdown(1.0), scaled(5)))
+    assert not (tmp_path / "after").exists()
+
+
+def test_canceled_background_copy_is_killed_and_does_not_start(tmp_path: Path) -> None:
+    controller, inner = build_background_copy(tmp_path)
+    asyncio.run(controller.cancel())
+    inner.terminate.assert_awaited_once()
+    with pytest.raises(Failed, match="is being removed"):
+        asyncio.run(controller.start())
+
+
+def test_backups_with_hooks_take_turns_on_volume() -> None:
+    first, second, unrelated = entries = [
+        Mock(
+            was_running=False,
+            was_released=False,
+            write_targets=(),
+            **{"spec.task.copies": copy, "machine.status.state": TaskState.STARTING},
+        )
+        for copy in (HOOKS, HOOKS, VolumeCopy(name="other", before="dump"))
+    ]
+    gate = VolumeGate(dict(enumerate(entries)), lambda: Mock(get_required_volumes=lambda _: ()), Mock(), Mock(), Mock())
+    for entry in (first, unrelated, first):
+        asyncio.run(gate.check(entry, Mock()))
+    with pytest.raises(Temporary, match="another backup of volume data"):
+        asyncio.run(gate.check(second, Mock()))
+    first.machine.status.state = TaskState.COMPLETE
+    asyncio.run(gate.check(second, Mock()))
+    assert second.was_released

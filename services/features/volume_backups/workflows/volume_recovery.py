@@ -36,6 +36,7 @@ from swarmbus.kit.model.status.remedy import Placeholder, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
+    can_mount_volume,
     get_requested_pinning,
     get_volume_key,
     get_volume_reference_names,
@@ -72,12 +73,16 @@ async def list_volume_items(
     copies = (each.volume for each in await context.client.volumes.list_local())
     present = {get_volume_key(each.held) for each in copies if each.kept and each.node_id in nodes}
     items, deployed_at = [], max((each.meta.created_at for each in services), default=0.0)
+    templates = [each.spec.task for each in services if each.spec.task.copies is None]
     for key, item in zip(keys, results, strict=True):
         if isinstance(item, BaseException):
             raise item
         if key in pinned or item.as_of > deployed_at:
             name = get_volume_reference_names(key)[sum(each.name == key.name for each in keys) > 1]
-            items.append(replace(item, name=name, problem=None if key in present else item.problem))
+            # No remedy exists for an unused volume without a copy, so a failure would keep the recovery from finishing.
+            has_no_copy = item.problem is not None and item.problem.kind is ProblemKind.NO_COPY
+            is_settled = key in present or (has_no_copy and not any(can_mount_volume(x, key) for x in templates))
+            items.append(replace(item, name=name, problem=None if is_settled else item.problem))
     return items
 
 
@@ -148,14 +153,14 @@ async def recover_volume(
     if job is None and pinned is not None and pinned.node_id in nodes and nodes[pinned.node_id].backed_up_at is None:
         node = get_volume_node_name(pinned, nodes)
         return RecoveredItem(as_of=0.0, warnings=(f"{key.name} was already on {node}, and was left unchanged",))
+    if item.source is None:
+        return RecoveredItem(as_of=0.0, warnings=(f"{key.name}, which no service mounts, has no backup and is lost",))
     if job is None and (other := find_available_copy(copies, nodes)) is not None:
         ref, node = get_volume_reference_names(key)[1], get_volume_node_name(other, nodes)
         raise FailedPrecondition(
             f"{node} already has a volume {key.name}: to use it, run {swarmctl('volume pin', ref, node)}; to delete "
             f"it in favor of the backup, run {swarmctl('volume rm --node', node, ref)}"
         )
-    if item.source is None:
-        raise FailedPrecondition(f"volume {key.name} has no backup")
     details, replaced = msgspec.json.decode(item.details, type=_Details), pinned.node_id if pinned else ""
     repository = cluster_copies.get_source_repository(item.source, name_cluster_repository(key))
     request = restore.BackupSelection(repository, SnapshotSelector(id=item.snapshot_id, until=0.0))
