@@ -52,10 +52,14 @@ def add_job(swarm):
     return swarm
 
 
+def list_runs(swarm):
+    return swarm.tasks(JOB, where=lambda task: task.status.state is TaskState.RUNNING)
+
+
 def run_job(swarm, state=TaskState.COMPLETE, **status):
     swarm.update_service(JOB, with_forced_upload(swarm.service(JOB).spec))
     swarm.advance_time(1)
-    [task] = swarm.running(JOB)
+    [task] = list_runs(swarm)
     swarm.end_task(task, state, **status)
     swarm.settle()
     [item] = list_coverage(swarm.state, swarm.now)
@@ -191,13 +195,13 @@ def test_views_use_cluster_job_only_while_backups_of_user_are_unusable():
 
 def test_cluster_job_follows_volume_that_is_restored_after_loss_during_upload(swarm):
     swarm.advance_time(301)
-    [task] = swarm.running(JOB)
+    [task] = list_runs(swarm)
     swarm.lose_node(task.node_id)
     swarm.advance_time(30)
     target = other_nodes(task.node_id)[0]
     complete(swarm, start_restore(swarm, task.node_id, target))
     swarm.advance_time(301)
-    assert target in {each.node_id for each in swarm.running(JOB)}
+    assert target in {each.node_id for each in list_runs(swarm)}
 
 
 def list_snapshots(*times, branch="a"):

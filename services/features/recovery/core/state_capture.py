@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.recovery.core.catalog import SILENCE_S, StateDetails
 from swarmbus.features.recovery.core.store_service import is_store_service
 from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Status, is_recovery_object
+from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.objects import (
@@ -146,6 +147,8 @@ def _select_lasting_fields(obj: Object, recurring: Container[str]) -> object:
         case Service() if not is_recovery_object(obj):
             run = obj.job_status.iteration if obj.job_status and obj.id not in recurring else 0
             return obj.spec, obj.previous_spec, obj.endpoint, obj.update_status and obj.update_status.state, run
+        case Service() if overrides := list_overrides(obj.spec):
+            return sorted(overrides), obj.spec.mode, obj.spec.task.copies, obj.spec.task.container.command
         case Task() if obj.service_id not in recurring:
             return obj.status.state
         case LocalVolume() if obj.kept:
