@@ -184,12 +184,13 @@ def test_archiver_resumes_after_gap_and_keeps_earlier_history(lab: Lab) -> None:
     before = lab.insert("before")
     lab.archiver.catch_up()
     lab.archiver.stop()
-    lab.server.query_as_superuser("alter system set wal_keep_size = 0")
     lab.server.query_as_superuser("alter system set max_slot_wal_keep_size = 0; select pg_reload_conf()")
     lab.switch_segments(2)
     in_gap = lab.insert("in-gap")
-    lost = "select pg_switch_wal() \\g /dev/null\ncheckpoint; select wal_status from pg_replication_slots"
-    wait_until(lambda: lab.server.query_as_superuser(lost) == "lost", "the WAL limit")
+    # The slot lags behind the archive, so it can be lost while the server still has all the WAL that the archive needs.
+    segment = lab.server.query_as_superuser("select pg_walfile_name(pg_current_wal_lsn())")
+    kept = f"select pg_switch_wal() \\g /dev/null\ncheckpoint; select name from pg_ls_waldir() where name = '{segment}'"
+    wait_until(lambda: not lab.server.query_as_superuser(kept), "the server has deleted the segment")
     lab.server.query_as_superuser("alter system reset all; select pg_reload_conf()")
 
     lab.archiver.start().catch_up()
