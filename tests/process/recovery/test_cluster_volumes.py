@@ -41,7 +41,7 @@ def create_services(node: SwarmNode) -> None:
 
 
 async def recover_volumes(node: SwarmNode, objects: Sequence[Object]) -> list[RecoveredItem]:
-    """Recover each volume with a call that is interrupted, one that finishes, and one that is redundant."""
+    """Recover each volume with an interrupted call, a complete call, and a redundant call."""
     async with Client(node.control_socket) as client:
         context, results = Context(client, CallbackReporter(None)), []
         node_id = (await client.nodes.get("n1")).id
@@ -74,7 +74,7 @@ def test_volumes_are_restored_and_recovered_from_cluster_destination(tmp_path: P
         assert "the check passed" in run_volume_command(node, "test-restore", "files", "--check", "test -s /data/log")
         assert "-> 0 3 * * *" in run_volume_command(node, "backup", "data", "--stop")
 
-        # The second hook fails if the two jobs overlap.
+        # A hook fails if the two jobs overlap.
         hooks = ("--before", "mkdir /tmp-lock", "--after", "rmdir /tmp-lock")
         run_volume_command(node, "backup", "files", "--to", f"n1:{tmp_path}/own", *hooks)
         wait_until(

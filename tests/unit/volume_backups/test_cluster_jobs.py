@@ -186,7 +186,7 @@ def test_views_use_cluster_job_only_while_backups_of_user_are_unusable():
     cluster = Cluster()
     swarm = add_job(cluster.swarm)
     swarm.responsive_nodes.add(cluster.pinned_node_id)
-    run_job(swarm, saved=(SavedVolume(id="b", at=swarm.now),))
+    run_job(swarm, saved=(SavedVolume(id="b", at=swarm.now + 1),))
     assert (find_recovery(swarm.state, DATA).job_name, cluster.snapshots_on_dashboard()) == ("job", ["a"])
     cluster.set_availability(Availability.DRAIN)
     assert (find_recovery(swarm.state, DATA).job_name, cluster.snapshots_on_dashboard()) == (JOB, ["b"])
