@@ -222,6 +222,20 @@ GUARDS = (
         "unit/cli/test_archives.py",
     ),
     _guard(
+        "features/recovery/core/catalog.py",
+        "a worker can forge the catalog of cluster backups",
+        "if not hmac.compare_digest(signature, _compute_signature(content, master_key)):",
+        "if not signature:",
+        "unit/recovery/test_state_uploads.py",
+    ),
+    _guard(
+        "features/recovery/workflows/state_store.py",
+        "a worker can pass off an old cluster state as the newest",
+        " or {(details.cluster_id, details.at), (parts[0].cluster_id, parts[0].at)} != {(cluster_id, at)}:",
+        ":",
+        "unit/recovery/test_state_uploads.py",
+    ),
+    _guard(
         "operations/cluster_backup/file.py",
         "a backup's key derivation cost is too low",
         "COST = 1 << 17",

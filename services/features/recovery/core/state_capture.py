@@ -89,7 +89,7 @@ def capture_state(state: StoreState, images: NeededImageIndex, now: float) -> Ca
     cluster = find_cluster(state, "")
     *groups, (settings,) = objects_to_back_up(state, state.take_snapshot())
     assert isinstance(settings, Cluster), "the cluster is the last object of a backup"
-    groups = [group for group in groups if not _is_own_work(group[-1])]
+    groups = [tuple(each for each in group if not _is_own_work(each)) for group in groups]
     groups += ((each,) for each in sorted(filter(is_user_resource, state.resources.values()), key=lambda x: x.id))
     needed = images.get_list()
     stores = (state.services[each] for each, is_for_stacks in images.stores.items() if not is_for_stacks)
