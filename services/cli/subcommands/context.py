@@ -78,15 +78,20 @@ def _add_update_arguments(parser: CommandParser) -> None:
     )
 
 
+def _find_credential_file(name: str) -> str:
+    file = SavedContexts().addresses.get(name, name)
+    if not os.path.isfile(file):
+        hint = "for a context that uses ssh, run `swarmctl context add NAME ssh://USER@NEW_HOST`"
+        raise UsageError(f"{name!r} is neither a context with a credential nor a credential file", hint)
+    return file
+
+
 async def _update_context(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.client.remote_api import RemoteApi  # noqa: PLC0415 - only needed for credentials
     from swarmbus.kit.bus.zmq import ZmqBus  # noqa: PLC0415
     from swarmbus.kit.messages.method import USER  # noqa: PLC0415
 
-    file = SavedContexts().addresses.get(flags.name, flags.name)
-    if not os.path.isfile(file):
-        hint = "for a context that uses ssh, run `swarmctl context add NAME ssh://USER@NEW_HOST`"
-        raise UsageError(f"{flags.name!r} is neither a context with a credential nor a credential file", hint)
+    file = _find_credential_file(flags.name)
     remote, bus = RemoteApi(file, context.clock), ZmqBus(clock=context.clock, process=USER)
     try:
         await remote.switch_cluster(bus, flags.address, flags.ca_digest)

@@ -34,6 +34,7 @@ from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgume
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.cluster_specs import MailConfig
+from swarmbus.kit.model.paused_activities import Activity, with_all_paused, with_resumed
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -131,6 +132,24 @@ def test_alert_is_sent_once_despite_leader_change_and_its_webhook_url_is_redacte
             assert [json.loads(each.body)["title"] for each in receiver.requests[1:]] == ["resolved: node n2 is down"]
             (resource,) = swarm.server.state.resources.values()
             assert TOKEN.encode() not in resource.spec.payload
+
+    run_async(scenario())
+
+
+def test_rehearsal_sends_no_alert_or_heartbeat_until_resumed() -> None:
+    async def scenario() -> None:
+        async with alert_cluster() as swarm, http_receiver() as receiver:
+            await swarm.client.clusters.update("default", with_all_paused)
+            for kind in (AlertFormat.JSON, AlertFormat.HEARTBEAT):
+                await swarm.client.alerts.create(
+                    kind.value, f"http://127.0.0.1:{receiver.port}/{kind}", payload_format=kind
+                )
+            swarm.server.issues = (NODE,)
+            await swarm.pass_time(120)
+            assert not receiver.requests
+            await swarm.client.clusters.update("default", lambda spec: with_resumed(spec, [Activity.ALERTS]))
+            await swarm.pass_time(120)
+            assert {each.path for each in receiver.requests} == {"/json", "/heartbeat"}
 
     run_async(scenario())
 

@@ -20,14 +20,18 @@ from swarmbus.client.credential import Credential, read_credential, save_credent
 from swarmbus.gateway.shell.api_listeners import open_to_users
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.identity import Identity
+from swarmbus.kit.bus.join_endpoint import open_join_endpoint
 from swarmbus.kit.bus.node_key import generate_key
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages import control
+from swarmbus.kit.messages.identity import JoinInfo
 from swarmbus.kit.messages.method import USER, Empty
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, ManagerPeer, Node, NodeCertificate, RootCa
+from swarmbus.kit.model.security.tokens import compute_root_ca_digest
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
@@ -240,6 +244,34 @@ def test_credential_creates_context_that_shows_its_user(
             monkeypatch.delenv("SWARM_SOCKET")
             assert (await run("context", "rm", "prod"))[0] == CommandExitCode.OK
             assert not saved.exists()
+
+    run_async(scenario())
+
+
+def test_context_update_needs_digest_of_new_ca_and_known_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+
+    async def scenario() -> None:
+        async with Managers(tmp_path) as lost, Managers(tmp_path) as new:
+            await lost.listen("lost")
+            await lost.version()
+            await new.listen("new")
+            address, bus, before = free_remote_api(), ZmqBus(clock=CLOCK), lost.file.read_bytes()
+            new._stack.push_async_callback(bus.close)
+            info = JoinInfo(roots=new.authority.pem, managers=tuple(new.peers))
+            new._stack.push_async_callback((await open_join_endpoint(bus, derive_node_ports(address).join, info)).close)
+
+            async def update(roots: bytes) -> int:
+                arguments = (str(lost.file), address, "--ca-digest", compute_root_ca_digest(roots))
+                return await asyncio.to_thread(main, ("context", "update", *arguments))
+
+            assert await update(new.authority.pem) != CommandExitCode.OK
+            new.key = lost.key
+            assert await update(lost.authority.pem) != CommandExitCode.OK
+            assert lost.file.read_bytes() == before
+            assert await update(new.authority.pem) == CommandExitCode.OK
+            async with Client(lost.file) as client:
+                assert (await client.version()).node_id == "new"
 
     run_async(scenario())
 

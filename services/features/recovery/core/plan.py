@@ -35,7 +35,7 @@ from swarmbus.features.recovery.core.plan_holds import (
     find_workers,
     hold_service,
     is_unfinished,
-    list_awaited_jobs,
+    list_one_shot_services,
     stop_service,
 )
 from swarmbus.features.recovery.core.plan_placement import (
@@ -370,20 +370,20 @@ class _Planner:
 
     def _hold_services(self, services: Sequence[Service]) -> list[Service]:
         """Return the services, with those stopped that must not or can't start."""
-        awaited = list_awaited_jobs(services)
+        one_shot = list_one_shot_services(services)
         files = {key: each.spec.data for key, each in self._files.items()}
         workers = find_workers(services, files) if self._is_rehearsal else set()
         result = {each.id: each for each in services}
         exclusive: list[Service] = []
         for service in (each for each in services if each.id not in self._claimed and not is_turned_off(each.spec)):
-            if is_unfinished(service, self._tasks.get(service.id, ()), is_awaited=service.name.lower() in awaited):
+            if is_unfinished(service, self._tasks.get(service.id, ()), is_one_shot=service.name.lower() in one_shot):
                 result[service.id], command = hold_service(service)
                 text = f"job {service.name} had not completed before the loss, and is not run again"
                 self._note(text, suggest("to run it, deploy it again or run ", command))
             elif self._is_rehearsal and self._is_running(service) and (volume := find_external_volume(service.spec)):
                 result[service.id], note = stop_service(service, f"it would use the original data in {volume}")
                 self._notes.append(note)
-            elif service.id in workers and is_unfinished(service, self._tasks.get(service.id, ()), is_awaited=True):
+            elif service.id in workers and is_unfinished(service, self._tasks.get(service.id, ()), is_one_shot=True):
                 result[service.id], note = stop_service(service, "it is a worker")
                 self._notes.append(note)
             elif self._is_running(service) and (obstacle := self._find_obstacle(service, exclusive)):
@@ -425,7 +425,7 @@ class _Planner:
                 if (kind := classify_system_task(service.spec)) is None or type(kind) is not type(
                     classify_system_task(rival.spec)
                 ):
-                    remedy = suggest("run ", swarmctl("service rm", rival.name), f", then deploy {service.name} again")
+                    remedy = suggest("run ", swarmctl("service rm", rival.name), ", then recover again")
                     self._note(f"{failure} service {rival.name} has its name or port", remedy, is_failure=True)
             elif errors := find_service_errors(service.spec, service.spec):
                 self._note(

@@ -72,16 +72,18 @@ def find_external_volume(spec: ServiceSpec) -> str:
     return ""
 
 
-def list_awaited_jobs(services: Sequence[Service]) -> set[str]:
-    """Return the lowercase names of the services that others expect to complete."""
+def list_one_shot_services(services: Sequence[Service]) -> set[str]:
+    """Return the lowercase names of the services that others expect to complete, or that must never be restarted."""
+    single = (each for each in services if each.spec.task.restart.condition is RestartCondition.NONE)
+    names = {each.name.lower() for each in single if not _is_server(each.spec)}
     dependencies = (each for service in services for each in service.spec.depends_on)
-    return {each.service.lower() for each in dependencies if each.condition is DependencyCondition.COMPLETED}
+    return names | {each.service.lower() for each in dependencies if each.condition is DependencyCondition.COMPLETED}
 
 
-def is_unfinished(service: Service, tasks: Sequence[Task], *, is_awaited: bool) -> bool:
+def is_unfinished(service: Service, tasks: Sequence[Task], *, is_one_shot: bool) -> bool:
     """Return whether a job or one-shot service would run again, given its saved tasks."""
     spec = service.spec
-    if not (is_unscheduled_job(spec) or (is_awaited and not is_job(spec))):
+    if not (is_unscheduled_job(spec) or (is_one_shot and not is_job(spec))):
         return False
     if not isinstance(spec.mode, ReplicatedJob | Replicated):
         return not tasks

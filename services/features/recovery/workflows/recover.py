@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.features.recovery.core.catalog import SavedCluster, select_cluster
-from swarmbus.features.recovery.core.plan import RecoveryPlan, plan_recovery
+from swarmbus.features.recovery.core.plan import RecoveryPlan, describe_user_access, plan_recovery
 from swarmbus.features.recovery.core.plan_placement import list_usable_nodes, place_items
 from swarmbus.features.recovery.core.progress import (
     PROGRESS_NAME,
@@ -50,7 +50,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object, Secret
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.security.users import UserRole, is_user_resource
 from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.stored_operations import OperationScope, limit_text
@@ -326,7 +326,10 @@ class _Recovery:
         return result
 
     async def _restore_services(self, plan: RecoveryPlan) -> None:
-        remarks = tuple(Remark(text=x.text, remedy=str(x.remedy), is_failure=x.is_failure) for x in plan.notes)
+        notes = plan.notes
+        if any(map(is_user_resource, self._newest)):
+            notes += (describe_user_access(await self._client.clusters.get(), await self._client.nodes.list()),)
+        remarks = tuple(Remark(text=x.text, remedy=str(x.remedy), is_failure=x.is_failure) for x in notes)
         started = tuple(sorted(plan.started.union(self._progress.started)))
         await self._save(lambda old: replace(old, remarks=remarks, started=started))
         await self._start_step("starting the services")
