@@ -43,7 +43,8 @@ def _list_claimed_volumes(services: Iterable[Service], pinned: Iterable[VolumeKe
         owned.update(definitions.list_member_volumes(database.instance))
         if database.instance.former_generation:
             owned.update(definitions.list_former_member_volumes(database.instance))
-        downloads.add(definitions.get_download_volume(database.name))
+        sources = (definitions.get_download_volume(database.name), definitions.find_source_mount(service.spec))
+        downloads.update(each for each in sources if definitions.get_download_owner(each) == database.name)
     owned |= downloads - mounted
     return (x for x in pinned if not x.engine and (definitions.get_archived_volume(x.name) or x.name) in owned)
 

@@ -78,6 +78,8 @@ class Term(Value, frozen=True, kw_only=True):
     """A Unix time, or 0 for the volume with which the database was created."""
     periods: tuple[tuple[float, float], ...] = ()
     """The restorable periods when the archiver last stopped. Only the status uses them."""
+    snapshot_id: str = ""
+    """The copy of the previous term that a recovery restored completely. A second recovery can use it again."""
 
 
 class RemoteBackup(Value, frozen=True, kw_only=True):

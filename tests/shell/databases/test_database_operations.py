@@ -147,7 +147,7 @@ def replace_programs(monkeypatch: pytest.MonkeyPatch) -> None:
         return RestoreSource(engine=Engine.POSTGRES, major_version=17, is_confined=source.is_confined, origin=origin)
 
     monkeypatch.setattr(restore, "resolve_fork", resolve_fork)
-    monkeypatch.setattr(restore, "_read_restored_time", AsyncMock(return_value=1.0))
+    monkeypatch.setattr(restore, "read_restored_time", AsyncMock(return_value=1.0))
     monkeypatch.setattr(runtimes, "_upload_runtimes", AsyncMock(return_value=IMAGE))
     monkeypatch.setattr(availability, "_has_every_commit", AsyncMock(return_value=True))
     monkeypatch.setattr(lifecycle, "run_in_task", AsyncMock(return_value=b""))

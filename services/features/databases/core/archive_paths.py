@@ -16,6 +16,7 @@ _INDEX_STEPS: Final = 256
 """The steps of a large archive's index are this fraction of its WAL."""
 _MARGIN_S: Final = 1.0
 """Concurrent commits aren't in the order of their times, and the time of a base backup is rounded up."""
+_COMPRESSION_RATIO_MAX: Final = 100
 _DIGITS: Final = "0123456789ABCDEF"
 
 
@@ -52,6 +53,17 @@ def list_restore_patterns(manifest: Manifest, at: float | None) -> tuple[str, ..
         "server/streaming",
         *(f"server/wals/*/????????{each}*" for each in _match_range(first, last)),
     )
+
+
+def measure_restore(manifest: Manifest, at: float | None, archive_bytes: int) -> int:
+    """Estimate the disk space, in bytes, for the selected files and the data that is restored from them."""
+    selected = _select_backups(manifest, at)
+    skipped_bytes = sum(each.stored_bytes for each in manifest.backups if each not in selected)
+    base_bytes = max((each.size_bytes for each in selected), default=0)
+    wal_bytes = max(0, archive_bytes - sum(each.stored_bytes for each in manifest.backups))
+    # The data can have grown by the WAL since its base backup. An operator can write any size to a manifest.
+    restored_bytes = min(base_bytes + wal_bytes, _COMPRESSION_RATIO_MAX * archive_bytes)
+    return min(archive_bytes, max(0, archive_bytes - skipped_bytes)) + max(0, restored_bytes)
 
 
 def _select_backups(manifest: Manifest, at: float | None) -> list[BaseBackup]:

@@ -68,6 +68,7 @@ _ARCHIVE_SUFFIX: Final = "_archive"
 _DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]+{_DATA_SUFFIX}")
 _NEW_DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]{{8}}{_DATA_SUFFIX}")
 _MEMBER_VOLUME: Final = re.compile(rf"(?P<data>.+{_DATA_SUFFIX})-[2-{MEMBERS}]")
+_DOWNLOAD_VOLUME: Final = re.compile(r"(.+)\.download(-[0-9a-f]{8})?")
 _OPTIONAL_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _OPTIONAL_HASH: Final = re.compile(r"([0-9a-f]{64})?")
 _OPTIONAL_NAME: Final = re.compile(r"[A-Za-z0-9_.-]*")
@@ -103,9 +104,15 @@ def list_secret_names(name: str) -> tuple[str, ...]:
     return get_app_secret_name(name), get_archiver_secret_name(name), get_member_secret_name(name)
 
 
-def get_download_volume(name: str) -> str:
-    """Return the volume for the remote archive from which a database is restored."""
-    return f"{name}.download"
+def get_download_volume(name: str, token: str = "") -> str:
+    """Return the volume for the remote archive from which a database is restored. ``token`` identifies its contents."""
+    return f"{name}.download-{token}" if token else f"{name}.download"
+
+
+def get_download_owner(volume: str) -> str:
+    """Return the database's name if a volume's has the form of a download's, or an empty string."""
+    found = _DOWNLOAD_VOLUME.fullmatch(volume)
+    return "" if found is None else found[1]
 
 
 def format_restore_remedy(name: str) -> Remedy:

@@ -39,9 +39,13 @@ def is_same_instance(volume: str, other: str) -> bool:
     return volume.rpartition("_")[0] == other.rpartition("_")[0]
 
 
+def get_first_name(volume: str) -> str:
+    """Return the name under which a volume's instance was created."""
+    return volume.rpartition("_")[0].rpartition("-")[0]
+
+
 def is_created_for(volume: str, name: str) -> bool:
-    """Return whether a volume's instance was created under a name."""
-    return volume.rpartition("_")[0].rpartition("-")[0] == name
+    return get_first_name(volume) == name
 
 
 def are_valid_terms(terms: Sequence[Term]) -> bool:

@@ -20,7 +20,7 @@ from swarmbus.features.databases.core.restarts import find_restart_issue
 from swarmbus.features.databases.core.runtime_versions import read_image_versions
 from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
-from swarmbus.features.databases.records import Database, Engine, Operation
+from swarmbus.features.databases.records import MEMBERS, Database, Engine, Operation
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.paused_activities import Activity, is_paused
@@ -193,6 +193,8 @@ def _find_unfinished_conversion(context: IssueContext, server: Service, database
     if not definitions.is_converting(database):
         text = f"database {name} still has the volumes of its former standbys: {', '.join(left)}"
     elif database.is_highly_available:
+        if sum(each.backed_up_at is None for each in view.nodes.values()) < MEMBERS:
+            return  # After a recovery onto fewer nodes, no command can add the standbys yet.
         text = f"database {name} is not highly available yet, because its conversion is unfinished"
     else:
         text = f"database {name} has not finished its conversion to a single server"

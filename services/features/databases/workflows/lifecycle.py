@@ -314,7 +314,7 @@ async def apply_database(
         image, architectures = server.spec.task.container.image, list_architectures(server.spec)
     else:
         image, architectures = await ensure_database_image(context, database, origin)
-    references = await _ensure_references(context, database, server, image, architectures)
+    references = await ensure_references(context, database, server, image, architectures)
     periods = await _fetch_last_periods(context, current, database)
     if current is not None and not has_instance:
         for name in (current.name, get_archiver_name(current.name)):
@@ -328,11 +328,11 @@ async def apply_database(
         if isinstance(origin, UpgradeOrigin):
             image, architectures = await ensure_database_image(context, database, None)
             references = replace(references, image=image, architectures=architectures)
-        is_changed |= await _apply_archiver(context, database, references)
+        is_changed |= await apply_archiver(context, database, references)
     return is_changed
 
 
-async def _ensure_references(
+async def ensure_references(
     context: Context, database: Database, server: Service | None, image: str, architectures: tuple[str, ...]
 ) -> specs.References:
     return specs.References(
@@ -460,7 +460,7 @@ async def _apply_server(
         spec = specs.build_server_spec(merged, references, origin, node_id=None if origin is None else node_id)
         with suppress(Conflict):
             async with reconfigure(context, current, merged):
-                return merged, await _store_service(context.client, server, spec)
+                return merged, await store_service(context.client, server, spec)
     raise Conflict(f"database {database.name} is being changed by another command: try again")
 
 
@@ -486,7 +486,7 @@ async def _with_terms(
     return history.with_terms(database, history.continue_terms(history.record_periods(terms, periods), volume, now))
 
 
-async def _apply_archiver(context: Context, database: Database, references: specs.References) -> bool:
+async def apply_archiver(context: Context, database: Database, references: specs.References) -> bool:
     avoided = None
     if not database.is_stopped and await find_volume_node(context, database.instance.archive_volume) is None:
         eligible = [
@@ -498,11 +498,11 @@ async def _apply_archiver(context: Context, database: Database, references: spec
     spec = specs.build_archiver_spec(database, references, avoided_node_id=avoided, is_filling=is_filling)
     for _ in range(_CONFLICTS_MAX):
         with suppress(Conflict):
-            return await _store_service(context.client, await find_archiver(context.client, database), spec)
+            return await store_service(context.client, await find_archiver(context.client, database), spec)
     raise Conflict(f"database {database.name} is being changed by another command: try again")
 
 
-async def _store_service(client: Client, stored: Service | None, spec: ServiceSpec) -> bool:
+async def store_service(client: Client, stored: Service | None, spec: ServiceSpec) -> bool:
     if stored is None:
         await client.services.create(spec)
         return True

@@ -170,11 +170,11 @@ async def probe_destination(context: Context, database: Database, existing: Data
         raise
 
 
-async def apply_backups(context: Context, database: Database) -> None:
+async def apply_backups(context: Context, database: Database, lost: Sequence[Service] = ()) -> None:
     """Create, update, or remove the job that backs up a database's current instance. Idempotent.
 
     For an operator, this only reports what isn't backed up. A database that expires gets no job, because the job would
-    keep its volume from being deleted.
+    keep its volume from being deleted. The job continues the history and the runtime of the ``lost`` cluster's jobs.
     """
     # The caller may have waited since it read the definition, and an outdated one would remove the right job.
     database = await lifecycle.get_database(context, database.name)
@@ -187,7 +187,7 @@ async def apply_backups(context: Context, database: Database) -> None:
                 f"only an admin can schedule the backups of {database.name}, with `swarmctl db backup {database.name}`",
             )
         return
-    known = _list_jobs(await context.client.services.list(), database.name)
+    known = list_jobs(await context.client.services.list(), database.name)
     remote = database.remote_backup
     if (remote is not None or database.engine is Engine.VALKEY) and await _is_rehearsal(context):
         if remote is not None and remote not in map(_read_destination, known):
@@ -197,7 +197,8 @@ async def apply_backups(context: Context, database: Database) -> None:
         return
     if remote is None and database.engine is Engine.VALKEY:
         remote = await _choose_valkey_destination(context, database, known)
-    current = None if remote is None else await _apply_job(context, database, remote, known)
+    image = lost[-1].spec.task.container.image if lost else ""
+    current = None if remote is None else await _apply_job(context, database, remote, (*known, *lost), image)
     for job in known:
         if current is None or job.id != current.id:
             with suppress(NotFound):
@@ -206,7 +207,7 @@ async def apply_backups(context: Context, database: Database) -> None:
 
 async def remove_backups(context: Context, name: str) -> None:
     """Remove the backup job of a database. Its snapshots remain."""
-    for job in _list_jobs(await context.client.services.list(), name):
+    for job in list_jobs(await context.client.services.list(), name):
         if await context.get_role() is not UserRole.ADMIN:
             report_warning(context, f"the backup job remains: ask an admin to run `swarmctl service rm {job.name}`")
             continue
@@ -350,7 +351,7 @@ async def list_job_histories(context: Context, name: str) -> set[str]:
     """Return the ``CopyTags.history`` of a database's jobs, which no operator can have written."""
     services = await context.client.services.list()
     servers = {each.id for each in services if each.name == name}  # The history at the cluster's destination
-    return {tags.history for each in _list_jobs(services, name) if (tags := _read_tags(each.spec))} | servers
+    return {tags.history for each in list_jobs(services, name) if (tags := _read_tags(each.spec))} | servers
 
 
 async def find_copies(
@@ -379,7 +380,7 @@ async def find_copies(
     names = filter(None, (database.name, get_former_name(database)))
     for source, known_as in product(await fetch_cluster_sources(context), names):
         try:
-            if await add_copies(_open_cluster_repository(source, known_as), source.until) and only_latest:
+            if await add_copies(open_cluster_repository(source, known_as), source.until) and only_latest:
                 break
         except FailedPrecondition as error:
             failure = error
@@ -419,7 +420,7 @@ def _with_idle_time(copy: RemoteCopy, cluster_job: Service | None) -> RemoteCopy
     return replace(copy, unchanged_until=saved[-1].at) if saved and copy.snapshot_id.startswith(saved[-1].id) else copy
 
 
-def _open_cluster_repository(source: RecoverySource, name: str) -> Repository:
+def open_cluster_repository(source: RecoverySource, name: str) -> Repository:
     destination = source.destination
     return Repository(
         destination.to,
@@ -439,7 +440,7 @@ async def _list_repositories(context: Context, database: Database, nodes: Sequen
     kinds = (classify_system_task(each.spec) for each in services if database.engine is Engine.VALKEY)
     stores = {x.node_id for x in kinds if isinstance(x, BackupStore) and x.path == destinations.STORE_VOLUME}
     for name in filter(None, (database.name, get_former_name(database))):
-        for job in reversed(_list_jobs(services, name)):
+        for job in reversed(list_jobs(services, name)):
             to, image = get_job_settings(job.spec).to, await _ensure_job_image(context, database, job)
             found.setdefault((name, to), Repository(to, jobs.get_job_repository(job), image))
         for store in (_name_store(each) for each in nodes if each.id in stores):
@@ -459,7 +460,7 @@ async def open_repository(
     for source in await fetch_cluster_sources(context):
         to = source.destination.to  # Without the cluster's ID, credentials mean a destination of ``--backup-to``.
         if remote.to.rstrip("/") in {to, to if remote.secrets else to.rpartition("/")[0]}:
-            return _open_cluster_repository(source, name)
+            return open_cluster_repository(source, name)
     destination = destinations.parse_destination(remote.to, "--from")
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=False)
     where = await jobs.prepare_destination_args(context, remote.to, destination, given)
@@ -586,7 +587,7 @@ async def download_archive(context: Context, database: Database, volume: str, no
 
 async def move_job(context: Context, database: Database, lost_volume: str) -> None:
     """Replace the job of a lost archive with one for the current archive. It keeps its runtime and destination."""
-    known = _list_jobs(await context.client.services.list(), database.name)
+    known = list_jobs(await context.client.services.list(), database.name)
     for job in () if await _is_rehearsal(context) else known:
         if _get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
             await _apply_job(context, database, _read_destination(job), known, job.spec.task.container.image)
@@ -614,7 +615,7 @@ async def _find_job(context: Context, database: Database, *, is_cluster: bool = 
     """Return the own job or the cluster job of a database's current instance, if the user may run it."""
     if await context.get_role() is not UserRole.ADMIN:
         return None
-    known = _list_jobs(await context.client.services.list(), database.name, is_cluster=is_cluster)
+    known = list_jobs(await context.client.services.list(), database.name, is_cluster=is_cluster)
     return next((each for each in reversed(known) if _get_copied_volume(each) == get_backed_up_volume(database)), None)
 
 
@@ -765,7 +766,7 @@ def _name_repository(database: str) -> str:
     return database + records.DATABASE_REPOSITORY_SUFFIX
 
 
-def _list_jobs(services: Iterable[Service], database: str, *, is_cluster: bool = False) -> list[Service]:
+def list_jobs(services: Iterable[Service], database: str, *, is_cluster: bool = False) -> list[Service]:
     """Return a database's jobs, oldest first. There are several only while one replaces another."""
     found = (job for job, backup in jobs.list_backup_jobs(services) if backup.repository == _name_repository(database))
     return sorted((job for job in found if is_cluster_job(job.spec) == is_cluster), key=lambda job: job.meta.created_at)

@@ -193,7 +193,7 @@ async def _remove_services_and_volumes(context: Context, database: Database, *, 
     others = [each for each in await client.services.list() if each.id != server.id]
     await remove_expiry(context, database)
     await cancel_download(context, database.instance.data_volume)
-    await remove_download(context, definitions.get_download_volume(database.name))
+    await remove_downloads(context, database.name)
     instance = database.instance
     volumes = (*await list_former_member_volumes(context, instance), *definitions.list_instance_volumes(instance))
     for volume in () if keep_volumes else (*await list_former_archives(context, instance), *volumes):
@@ -219,6 +219,14 @@ def _release(spec: ServiceSpec) -> ServiceSpec:
         name: value for name, value in spec.annotations.labels.items() if name not in {RETAINED_LABEL, ORIGIN.label}
     }
     return replace(spec, annotations=replace(spec.annotations, labels=labels), mode=Replicated(replicas=0))
+
+
+async def remove_downloads(context: Context, name: str) -> None:
+    """Delete the archives that a restore or a recovery has downloaded for a database."""
+    volumes = {each.volume.name for each in await context.client.volumes.list_local()}
+    for volume in sorted({definitions.get_download_volume(name), *volumes}):
+        if definitions.get_download_owner(volume) == name:
+            await remove_download(context, volume)
 
 
 async def remove_volume(context: Context, name: str) -> None:
@@ -247,7 +255,7 @@ async def remove_volume(context: Context, name: str) -> None:
 
 async def remove_unless_used(context: Context, obj: Secret | Network) -> None:
     client, noun = context.client, "secret" if isinstance(obj, Secret) else "network"
-    if users := _list_users(await client.services.list(), obj):
+    if users := list_users(await client.services.list(), obj):
         report_warning(
             context,
             f"{noun} {obj.name} remains, because {', '.join(users)} still has it; after you change that, run "
@@ -257,7 +265,7 @@ async def remove_unless_used(context: Context, obj: Secret | Network) -> None:
     await _retry(context, partial(client.secrets.remove if isinstance(obj, Secret) else client.networks.remove, obj.id))
 
 
-def _list_users(services: Sequence[Service], obj: Secret | Network) -> list[str]:
+def list_users(services: Sequence[Service], obj: Secret | Network) -> list[str]:
     if isinstance(obj, Secret):
         return [x.name for x in services if any(each.secret_name == obj.name for each in x.spec.task.container.secrets)]
     return [x.name for x in services if any(each.target == obj.id for each in x.spec.task.networks)]

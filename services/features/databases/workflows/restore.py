@@ -256,7 +256,7 @@ async def _restore(context: Context, restore: Restore, journal: Journal[_Progres
     if progress.stage is _Stage.FILL:
         await _start_server(context, filler, () if source is None else source.hints)
         is_postgres = new.engine is Engine.POSTGRES
-        restored_to = await _read_restored_time(context, filler) if is_postgres else progress.restored_to
+        restored_to = await read_restored_time(context, filler) if is_postgres else progress.restored_to
         progress = await advance(_Stage.START, restored_to)
     if progress.stage is _Stage.START:
         if restore.filler is not None:
@@ -321,7 +321,7 @@ async def _undo(context: Context, restore: Restore, journal: Journal[_Progress])
         await removal.remove_volume(context, volume)
 
 
-async def _read_restored_time(context: Context, new: Database) -> float | None:
+async def read_restored_time(context: Context, new: Database) -> float | None:
     """Read the server's status file, which it writes soon after it has started."""
     deadline = context.clock.monotonic() + STATUS_WAIT_S
     while context.clock.monotonic() < deadline:

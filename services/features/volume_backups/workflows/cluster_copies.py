@@ -15,7 +15,12 @@ from swarmbus.features.volume_backups.core import cluster_jobs
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
-from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, INSPECT_REPOSITORY, OVERRIDES_LABEL
+from swarmbus.features.volume_backups.records import (
+    CLUSTER_DESTINATION,
+    INSPECT_REPOSITORY,
+    OVERRIDES_LABEL,
+    READ_SNAPSHOT_FILE,
+)
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows import jobs
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
@@ -94,22 +99,53 @@ def get_source_repository(source: RecoverySource, name: str) -> jobs.BackupRepos
     return jobs.BackupRepository(name, (source.destination.to,), source.destination.secrets, source.destination.image)
 
 
-@asynccontextmanager
-async def open_listings(context: Context, sources: Sequence[RecoverySource]) -> AsyncIterator[ReadListing]:
-    """Yield a function that lists a repository. One task serves all sources, because they share their secrets."""
-    first, slots = sources[0].destination, asyncio.Semaphore(LISTINGS_MAX)
-    spec = with_secrets(service_spec("list-backups-of-volumes", command=("true",)), first.secrets)
-    async with open_temporary_task(context, jobs.with_image(spec, first.image), "list the backups of volumes") as run:
+class SourceReader:
+    """Reads repositories through a temporary task. Calling it lists one."""
 
-        async def read(source: RecoverySource, repository: str) -> Listing:
-            async with slots:
-                output = await run((*INSPECT_REPOSITORY, repository, source.destination.to))
+    def __init__(self, run: Callable[[Sequence[str]], Awaitable[bytes]]) -> None:
+        self._run, self._slots = run, asyncio.Semaphore(LISTINGS_MAX)
+
+    async def __call__(self, source: RecoverySource, repository: str) -> Listing:
+        async with self._slots:
+            output = await self._run((*INSPECT_REPOSITORY, repository, source.destination.to))
+        try:
+            return msgspec.json.decode(output, type=Listing)
+        except msgspec.DecodeError as error:
+            raise FailedPrecondition(f"cannot list the backups in {repository}: invalid output: {error}") from None
+
+    async def read_file(self, source: RecoverySource, repository: str, snapshot_id: str, path: str) -> bytes:
+        """Return a file of a snapshot. Raises DataLoss only if that fails twice while the repository is readable."""
+        failure = ""
+        for _ in range(2):
             try:
-                return msgspec.json.decode(output, type=Listing)
-            except msgspec.DecodeError as error:
-                raise FailedPrecondition(f"cannot list the backups in {repository}: invalid output: {error}") from None
+                async with self._slots:
+                    return await self._run((*READ_SNAPSHOT_FILE, snapshot_id, path, repository, source.destination.to))
+            except FailedPrecondition as error:
+                failure = str(error)
+            check_listing(await self(source, repository))
+        raise DataLoss(failure)
 
-        yield read
+
+@asynccontextmanager
+async def open_listings(
+    context: Context, sources: Sequence[RecoverySource], noun: str = "volumes"
+) -> AsyncIterator[SourceReader]:
+    """Yield a reader of repositories. One task serves all sources, because they share their secrets."""
+    first = sources[0].destination
+    spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.secrets)
+    async with open_temporary_task(context, jobs.with_image(spec, first.image), f"list the backups of {noun}") as run:
+        yield SourceReader(run)
+
+
+def check_listing(listing: Listing) -> Listing:
+    """Return a listing, which is empty without a repository. Raises DataLoss for a damaged one, or a SwarmError."""
+    if listing.failure is ListingFailure.UNREACHABLE:
+        raise Unavailable(listing.message)
+    if listing.failure is ListingFailure.REJECTED_CREDENTIALS:
+        raise FailedPrecondition(listing.message)
+    if listing.failure not in {None, ListingFailure.NO_REPOSITORY}:
+        raise DataLoss(listing.message)
+    return listing
 
 
 async def find_cluster_copy(
@@ -120,13 +156,7 @@ async def find_cluster_copy(
     A source that can't be read is never skipped, because an older one would silently supply outdated data.
     """
     for source in sources:
-        listing = await read(source, repository)
-        if listing.failure is ListingFailure.UNREACHABLE:
-            raise Unavailable(listing.message)
-        if listing.failure is ListingFailure.REJECTED_CREDENTIALS:
-            raise FailedPrecondition(listing.message)
-        if listing.failure not in {None, ListingFailure.NO_REPOSITORY}:
-            raise DataLoss(listing.message)
+        listing = check_listing(await read(source, repository))
         limited = replace(selection, until=source.limit_time(selection.until) or 0.0)
         if any(limited.matches_snapshot(each.id, each.created_at) for each in listing.snapshots):
             return ClusterCopy(source, listing, limited)

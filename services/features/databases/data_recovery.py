@@ -1,0 +1,235 @@
+"""Adds databases to the recovery of a cluster: selects a copy for each, which ``workflows/recovery.py`` restores."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core import definitions, history, recovery_points
+from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, Manifest, decode_manifest
+from swarmbus.features.databases.core.archive_paths import list_restore_patterns, measure_restore
+from swarmbus.features.databases.core.history_selection import is_only_history
+from swarmbus.features.databases.core.recovery_points import RecoveryPoint
+from swarmbus.features.databases.core.remote_copies import RemoteCopy
+from swarmbus.features.databases.core.specs import find_name_problems
+from swarmbus.features.databases.records import Database, Engine
+from swarmbus.features.databases.workflows import recovery, remote_backup
+from swarmbus.features.databases.workflows.recovery import SavedDatabase
+from swarmbus.features.volume_backups.core.data_items import (
+    DataItem,
+    ItemProblem,
+    ProblemKind,
+    RecoveredItem,
+    RecoverySource,
+)
+from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX
+from swarmbus.features.volume_backups.workflows.cluster_copies import SourceReader, check_listing, open_listings
+from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
+from swarmbus.kit.errors import DataLoss, FailedPrecondition
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Object, Service
+from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.value import Value
+from swarmbus.operations.context import Context
+
+_KIND: Final = "database"
+_DAMAGED_COPIES_MAX: Final = 5
+
+
+class _Details(Value, frozen=True, kw_only=True):
+    """The value of ``DataItem.details``, which is stored. Without a point, only a preview is recreated."""
+
+    point: RecoveryPoint | None = None
+    copied_as: str = ""
+    """The name whose repository has the copy."""
+    patterns: tuple[str, ...] = ()
+    is_omitted: bool = False
+    warnings: tuple[str, ...] = ()
+
+    def encode(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+
+def _list_saved(objects: Sequence[Object]) -> list[SavedDatabase]:
+    services = [each for each in objects if isinstance(each, Service)]
+    return [SavedDatabase(each, server, services) for server, each in recovery_points.list_saved_databases(services)]
+
+
+async def _list_items(
+    context: Context, objects: Sequence[Object], sources: Sequence[RecoverySource], at: float | None
+) -> list[DataItem]:
+    saved = _list_saved(objects)
+    wanted = [each for each in saved if not await recovery.has_other_data(context, each.database)]
+    if not wanted:
+        return []
+    others, items = [each.database for each in saved], []
+    async with open_listings(context, sources, "databases") as reader:
+        searches = (_build_item(_Search(reader, each, sources, at), others) for each in wanted)
+        for result in await asyncio.gather(*searches, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            items.append(result)
+    return items
+
+
+async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
+    database, server, services = search.saved
+    name, found = database.name, None
+    owned = (server, search.saved.archiver, *remote_backup.list_jobs(services, name))
+    item = DataItem(
+        kind=_KIND,
+        name=name,
+        service_ids=tuple(each.id for each in owned if each is not None),
+        volumes=tuple(VolumeKey(engine="", name=x) for x in definitions.list_instance_volumes(database.instance)),
+    )
+    time = "" if search.at is None else f" from {format_timestamp(search.at)} or earlier"
+    kind, text = ProblemKind.NO_COPY, f"database {name} has no copy{time}"
+    try:
+        found = None if database.is_preview else await search.find_copy(item)
+    except DataLoss as error:
+        kind, text = ProblemKind.UNREADABLE, f"the copies of database {name} are damaged: {error}"
+    has_copy = found is not None or kind is ProblemKind.UNREADABLE
+    if reason := recovery_points.explain_omission(server, database, others, has_copy=has_copy):
+        warning = f"database {name} is not recovered, because {reason}"
+        return replace(item, volumes=(), details=_Details(is_omitted=True, warnings=(warning,)).encode())
+    if database.is_preview:
+        warning = f"database {name} is empty, because a preview has no backups: deploy {database.stack} again"
+        return replace(item, details=_Details(warnings=(warning,)).encode())
+    # The services are restored like any others, and wait for their lost volumes.
+    problem = ItemProblem(kind=kind, text=text, remedy=_suggest_replacement(database))
+    return found or replace(item, service_ids=(), problem=problem)
+
+
+def _suggest_replacement(database: Database) -> Remedy:
+    name, new = database.name, f"{database.name}-new"
+    stack = ("--stack", database.stack) if database.stack else ()
+    create = swarmctl("db create", new, "--engine", f"{database.engine}:{database.instance.major_version}", *stack)
+    empty = suggest("to start empty, run ", create, ", and then ", swarmctl("db promote", new, "--replace", name))
+    if database.remote_backup is None:
+        return empty
+    return suggest("to use its own remote copy, ", definitions.format_restore_remedy(name), "; ", empty)
+
+
+class _Search:
+    """Finds the copy of one database. A source that can't be read is never skipped for an older one."""
+
+    def __init__(
+        self, reader: SourceReader, saved: SavedDatabase, sources: Sequence[RecoverySource], at: float | None
+    ) -> None:
+        self.saved, self.at = saved, at
+        self._reader, self._sources = reader, sources
+        self._names: dict[RemoteCopy, str] = {}
+        self._sizes: dict[str, int] = {}
+        self._warnings: list[str] = []
+
+    async def find_copy(self, item: DataItem) -> DataItem | None:
+        """Return the item with its copy, if it has one. Raises DataLoss if the copies are damaged."""
+        database = self.saved.database
+        terms = history.read_terms(database, self.saved.services)
+        for source in self._sources:
+            copies, at = await self._list_copies(source, database.name), source.limit_time(self.at)
+            if source is self._sources[0]:
+                terms, at = recovery_points.extend_terms(terms, copies), self.at
+            current = terms[-1].volume
+            if not any(history.is_same_instance(each.tags.volume, current) for each in copies):
+                for name in recovery_points.list_former_names(database):
+                    copies += [] if any(find_name_problems(name, "")) else await self._list_copies(source, name)
+            for _ in range(_DAMAGED_COPIES_MAX):
+                if (point := recovery_points.select_point(terms, copies, at)) is None:
+                    break
+                try:
+                    manifest = await self._read_manifest(source, point.copy)
+                except DataLoss as error:
+                    self._warn(f"has a damaged copy of {format_timestamp(point.copy.at)} ({error})")
+                    copies.remove(point.copy)
+                    continue
+                wanted = current if self.at is None else history.find_serving_volume(terms, self.at)
+                if not history.is_same_instance(point.copy.tags.volume, wanted):
+                    self._warn("has the data from before its last promotion or recovery, because no later copy exists")
+                if not is_only_history(point.copy, copies):
+                    self._warn("was copied from several disks, and `swarmctl db restore --at` lists the other branches")
+                return self._describe(item, source, point, manifest)
+            if self._warnings:
+                raise DataLoss(self._warnings[-1])
+        return None
+
+    def _warn(self, clause: str) -> None:
+        self._warnings.append(f"database {self.saved.database.name} {clause}")
+
+    async def _list_copies(self, source: RecoverySource, name: str) -> list[RemoteCopy]:
+        database, server, services = self.saved
+        listing = check_listing(await self._reader(source, name + DATABASE_REPOSITORY_SUFFIX))
+        if listing.is_partial:
+            self._warn("has a copy that restic cannot load, which may be the newest")
+        versions = recovery_points.map_runtimes(database, services)
+        listed = remote_backup.parse_snapshots(listing.snapshots)
+        copies = [each for each in listed if recovery_points.can_open(database, server.id, each, versions)]
+        if self.at is None and source is self._sources[0] and source.until is not None:
+            copies = [each for each in copies if each.at <= source.until] or copies[:1]
+        self._names |= dict.fromkeys(copies, name)
+        self._sizes |= {each.id: each.size_bytes for each in listing.snapshots}
+        return copies
+
+    async def _read_manifest(self, source: RecoverySource, copy: RemoteCopy) -> Manifest | None:
+        if copy.tags.engine is Engine.VALKEY:
+            return None
+        repository = self._names[copy] + DATABASE_REPOSITORY_SUFFIX
+        data = await self._reader.read_file(source, repository, copy.snapshot_id, MANIFEST_FILE)
+        try:
+            manifest = decode_manifest(data)
+        except FailedPrecondition as error:  # An operator's archive must not block the recovery of other data.
+            raise DataLoss(str(error)) from None
+        if not manifest.backups:
+            raise DataLoss("it has no base backup")
+        return manifest
+
+    def _describe(
+        self, item: DataItem, source: RecoverySource, point: RecoveryPoint, manifest: Manifest | None
+    ) -> DataItem:
+        copy, at = point.copy, None if point.is_whole else point.as_of
+        size_bytes = self._sizes[copy.snapshot_id]
+        details = _Details(
+            point=point,
+            copied_as=self._names[copy],
+            patterns=() if manifest is None else list_restore_patterns(manifest, at),
+            warnings=tuple(self._warnings),
+        )
+        return replace(
+            item,
+            source=source,
+            snapshot_id=copy.snapshot_id,
+            required_bytes=size_bytes if manifest is None else measure_restore(manifest, at, size_bytes),
+            as_of=point.as_of,
+            details=details.encode(),
+        )
+
+
+async def _recover_item(
+    context: Context, item: DataItem, objects: Sequence[Object], node_id: NodeId, *, is_rehearsal: bool
+) -> RecoveredItem:
+    details, copy = msgspec.json.decode(item.details, type=_Details), None
+    if (saved := next((each for each in _list_saved(objects) if each.database.name == item.name), None)) is None:
+        raise FailedPrecondition(f"the definition of database {item.name} does not match its service in this cluster")
+    if await recovery.has_other_data(context, saved.database):
+        return RecoveredItem(as_of=0.0, warnings=(f"database {item.name} already has other data, which it keeps",))
+    if details.is_omitted:
+        await recovery.omit_database(context, saved)
+        return RecoveredItem(as_of=0.0, warnings=details.warnings)
+    if (point := details.point) is not None:
+        assert item.source is not None, "an item with a copy has a source"
+        repository = remote_backup.open_cluster_repository(item.source, details.copied_as)
+        download = remote_backup.Download(
+            repository=repository, snapshot_id=item.snapshot_id, at=point.copy.at, patterns=details.patterns
+        )
+        copy = (point, download)
+    as_of, warnings = await recovery.recover_database(context, saved, copy, node_id, is_rehearsal=is_rehearsal)
+    return RecoveredItem(as_of=as_of, warnings=(*details.warnings, *warnings))
+
+
+PART: Final = DataRecoveryPart(kind=_KIND, list_items=_list_items, recover_item=_recover_item)
