@@ -31,7 +31,7 @@ from swarmbus.features.volume_backups.workflows.cluster_copies import SourceRead
 from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Object, Service
+from swarmbus.kit.model.objects import Config, Object, Service
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -228,6 +228,8 @@ async def _recover_item(
             repository=repository, snapshot_id=item.snapshot_id, at=point.copy.at, patterns=details.patterns
         )
         copy = (point, download)
+    else:
+        await recovery.restore_expiry(context, saved, (each for each in objects if isinstance(each, Config)))
     as_of, warnings = await recovery.recover_database(context, saved, copy, node_id, is_rehearsal=is_rehearsal)
     return RecoveredItem(as_of=as_of, warnings=(*details.warnings, *warnings))
 

@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -33,13 +33,17 @@ from swarmbus.features.databases.workflows.restore_sources import resolve_fork
 from swarmbus.features.databases.workflows.runtimes import reuse_images
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Config, Service
 from swarmbus.kit.model.specs import Resources, ServiceSpec
+from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 FIRST_BACKUP_WAIT_S: Final = 600.0
 """The longest that a stopped database runs to fill its new archive. The applications wait for that."""
+_EXPIRY_MARGIN_S: Final = 12 * 3600.0
+"""A preview must not expire before the recovery has stored its other services."""
 _TOKEN_LENGTH: Final = 8
 
 
@@ -80,6 +84,14 @@ async def omit_database(context: Context, saved: SavedDatabase) -> None:
     for each in await removal.list_leftovers(context, saved.database.name):
         if definitions.is_member(each, saved.database) and not removal.list_users(others, each):
             await removal.remove_unless_used(context, each)
+
+
+async def restore_expiry(context: Context, saved: SavedDatabase, configs: Iterable[Config]) -> None:
+    """Store a preview's expiry ahead of its new volume, because an older volume would outlast the preview."""
+    now, labels = await fetch_cluster_time(context), saved.server.spec.annotations.labels
+    for config in configs:
+        if (end := parse_expiry_record(config)) and end.includes(labels) and end.at > now + _EXPIRY_MARGIN_S:
+            await context.client.backups.recover(split_into_batches([(config,)]), at=now)
 
 
 async def recover_database(
@@ -158,6 +170,7 @@ class _Recovery:
                 stopped = specs.build_archiver_spec(replace(database, is_stopped=True), self.references)
                 await self._recreate_service(archiver, stopped)
             await lifecycle.apply_archiver(context, database, self.references)
+        await self._remove_lost_pins()
         if self.saved.database.is_stopped and not database.is_stopped:
             if definitions.has_archiver(database) and not is_rehearsal:
                 await self._wait_for_archive()
@@ -173,6 +186,14 @@ class _Recovery:
                 raise
             name = database.name
             self.warnings.append(f"database {name} lacks its own backup job ({error}): run `swarmctl db backup {name}`")
+
+    async def _remove_lost_pins(self) -> None:
+        """Remove the records of the volumes for which the services waited, if an earlier attempt found no copy."""
+        client, lost = self.context.client, definitions.list_instance_volumes(self.saved.database.instance)
+        members = {each.id for each in await self.context.list_nodes() if each.backed_up_at is None}
+        for volume in (each.volume for each in await client.volumes.list_local()):
+            if volume.name in lost and not volume.held.engine and volume.node_id not in members:
+                await client.volumes.remove_local(f"{NODE_ENGINE_NAME}/{volume.name}", volume.node_id, force=True)
 
     async def _is_filled(self) -> bool:
         context, volume = self.context, self.database.instance.data_volume
