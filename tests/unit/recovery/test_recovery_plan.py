@@ -300,7 +300,8 @@ def test_recovery_removes_preview_that_expired_since_loss():
     )
     old.write(create(Config(id="end", spec=record)))
     new = Recovered().recover(save(old))
-    assert not (new.result.started or new.state.services or network.id in new.state.networks)
+    assert new.result.started == set(new.state.services) == set()
+    assert network.id not in new.state.networks
 
 
 def a_backup_job(*destination):
