@@ -37,6 +37,8 @@ CLUSTER_RETENTION: Final = ("--keep-last=30", "--keep-hourly=48", "--keep-daily=
 """The retention policy at the cluster's destination. Hours and days without a snapshot don't count."""
 BACKUP_SERVER_SECRET: Final = "backup-door"
 """The secret that authenticates access to backup directories on nodes."""
+BACKUP_SERVER_USER: Final = "swarm"
+"""The user name for HTTP basic authentication with that secret."""
 CONSISTENT_SUFFIX: Final = ".consistent"
 """The end of the name under which a ``before`` hook writes a consistent copy of a database."""
 CHECK_DATABASES: Final = "--check-databases"

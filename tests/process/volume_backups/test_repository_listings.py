@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 from tempfile import mkdtemp
 
@@ -49,7 +50,11 @@ def test_s3_listing_reports_cause_of_failure(tmp_path: Path) -> None:
         ):
             listing = build_repository(tmp_path, where + suffix, login | changed).read_listing()
             assert listing.failure is failure, listing.message
-    assert build_repository(tmp_path, where, login, stall_s=0.5).read_listing().failure is ListingFailure.UNREACHABLE
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        where = f"s3:http://127.0.0.1:{silent.getsockname()[1]}/shop"
+        listing = build_repository(tmp_path, where, login, stall_s=0.5).read_listing()
+    assert listing.failure is ListingFailure.UNREACHABLE
+    assert listing.message.endswith("no response")
 
 
 @pytest.mark.skipif(bool(MISSING), reason=MISSING)

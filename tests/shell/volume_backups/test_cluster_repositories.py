@@ -23,7 +23,7 @@ from swarmbus.features.volume_backups.programs import restoring, uploading
 from swarmbus.features.volume_backups.programs.change_detection import fingerprint_tree, settle_timestamps
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import CLUSTER_RETENTION, RECOVERY_KEY, SKIP_UNCHANGED
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, VOLUME_PATH_VARIABLE
@@ -96,9 +96,10 @@ def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pyt
     assert not save(job)
     assert job.message() == "inconsistent"
     away = job.stored.rename(job.base_dir / "away")
-    for later_s in (DAY_S, 0):
-        with pytest.raises(SwarmError, match="is missing"):
-            save(job, later_s)
+    for request in ("2", "1"):
+        monkeypatch.setenv(SKIP_UNCHANGED, request)
+        with pytest.raises(Unavailable, match="is missing"):
+            save(job)
     away.rename(job.stored)
     with monkeypatch.context() as patch:
         patch.setattr(uploading, "list_expired_snapshots", Mock(side_effect=FailedPrecondition("denied")))
@@ -199,6 +200,6 @@ def test_fingerprint_detects_each_kind_of_change(tmp_path: Path) -> None:
 def test_cluster_retention_covers_week_with_few_snapshots() -> None:
     times = (datetime.fromtimestamp(each, UTC).isoformat() for each in range(0, 12 * DAY_S, 300))
     snapshots = [Snapshot(id=f"{number:012}", time=each) for number, each in enumerate(times)]
-    kept = {*snapshots} - {*list_expired_snapshots(snapshots, snapshots[-1], CLUSTER_RETENTION)}
-    assert len(kept) <= 90
-    assert min(each.created_at for each in kept) < snapshots[-1].created_at - 7 * DAY_S
+    retained = {*snapshots} - {*list_expired_snapshots(snapshots, snapshots[-1], CLUSTER_RETENTION)}
+    assert len(retained) <= 90
+    assert min(each.created_at for each in retained) < snapshots[-1].created_at - 7 * DAY_S

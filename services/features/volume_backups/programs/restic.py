@@ -43,7 +43,6 @@ from swarmbus.features.volume_backups.core.branches import (
 from swarmbus.features.volume_backups.core.listings import Listing
 from swarmbus.features.volume_backups.programs.bookmarks import BookmarkStore
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess, parse_json_line
-from swarmbus.features.volume_backups.programs.restic_rest_server import USERNAME
 from swarmbus.features.volume_backups.programs.unreadable_files import list_unreadable_files
 from swarmbus.features.volume_backups.spec.destinations import (
     BUCKET_HINT,
@@ -180,7 +179,7 @@ class ResticRepository:
     def _build_repository_url(self, destination: Destination, port: int | None) -> str:
         if isinstance(destination, NodeDestination):
             password = (self._secrets / records.BACKUP_SERVER_SECRET).read_text().strip()
-            return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self.directory_name}/"
+            return f"rest:http://{records.BACKUP_SERVER_USER}:{password}@{LOOPBACK}:{port}/{self.directory_name}/"
         if isinstance(destination, SftpDestination):
             self._options = ("-o", f"sftp.command={self._build_ssh_command(destination)}")
         else:
@@ -343,9 +342,8 @@ class ResticRepository:
     def read_listing(self) -> Listing:
         """Return the complete backups, or the cause of a failure. Writes nothing, and doesn't wait for an outage to end."""
         process = ResticProcess(self._build_command((*_LIST, "--no-lock")), self._environment, None)
-        process.wait(
-            min(self._stall_s, PROBE_STALL_S), lambda _: not process.is_retrying and self._responds(self._stall_s)
-        )
+        limit_s = min(self._stall_s, PROBE_STALL_S)
+        process.wait(limit_s, lambda _: not process.is_retrying and self._responds(limit_s))
         if process.code:
             return Listing(
                 failure=process.classify_listing_failure(), message=str(self._explain_failure_to_open(process))
@@ -405,6 +403,8 @@ class ResticRepository:
         )
         summary = next((each for each in map(parse_json_line, process.output) if each.get("snapshot_id")), None)
         if summary is None or process.code not in {0, _INCOMPLETE_CODE}:
+            if self.is_cluster and not process.is_repository_unreachable:
+                self.open()  # The job may have reused a listing, so this can be its first request.
             raise self._classify_failure("backup", process)
         unread = list_unreadable_files(process.errors, directory, started_at) if process.code else []
         if not directory.exists() or directory.stat().st_ino != inode:

@@ -28,6 +28,7 @@ STOP_GRACE_S: Final = 3.0
 SUMMARY_LINES: Final = 3
 SUMMARY_CHARACTERS: Final = 700
 _CLOCK: Final = SystemClock()
+_CLEAR_LINE: Final = "\x1b[2K"
 _RETRY: Final = re.compile(r"returned error, retrying after [^:]+: (.*)")
 _RECOVERED: Final = "operation successful after"
 _PERMANENT: Final = re.compile(r"\((403|507)\)")
@@ -195,7 +196,7 @@ class ResticProcess:
             self._progress, self.progress_at = progress, _CLOCK.monotonic()
 
     def _on_stderr_line(self, line: str) -> None:
-        self.errors.append(line)
+        self.errors.append(line.removeprefix(_CLEAR_LINE))
         if _RECOVERED in line:
             self.is_retrying = False
         elif found := _RETRY.search(line):

@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
+from swarmbus.features.volume_backups.records import BACKUP_SERVER_USER
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.files import make_directory, read_chunks, sync_directory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
@@ -39,8 +40,6 @@ KINDS: Final = ("data", "index", "keys", "locks", "snapshots")
 FILE_BYTES_MAX: Final = 1 << 30
 """restic's pack files are about 16 MiB, but the index of a large repository can reach hundreds of MiB."""
 IDLE_S: Final = 120.0
-USERNAME: Final = "swarm"
-"""The user name for HTTP basic authentication."""
 _LISTING_MEDIA_TYPE: Final = "application/vnd.x.restic.rest.v2"
 _PATH: Final = re.compile(r"/([A-Za-z0-9][A-Za-z0-9_.-]*)/(?:(config)|([a-z]+)/([0-9a-f]{64})?)?")
 _TEMP_PREFIX: Final = ".arriving-"
@@ -59,7 +58,7 @@ class RepositoryServer(LoopbackServer):
     def __init__(self, port: int, directory: Path, password: bytes) -> None:
         super().__init__(port, _ResticRequestHandler)
         self.directory = directory
-        self.authorization = b"Basic " + b64encode(USERNAME.encode() + b":" + password)
+        self.authorization = b"Basic " + b64encode(BACKUP_SERVER_USER.encode() + b":" + password)
         self.create_lock = threading.Lock()
         """Held while a repository is being created."""
 
