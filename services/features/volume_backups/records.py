@@ -88,8 +88,6 @@ STARTED_TAG_PREFIX: Final = "swarmbus-started-"
 """Tag prefix of a snapshot. The Unix time follows at which the backup, including its ``before`` hook, started."""
 RESTIC_RUNTIME: Final = "restic"
 """The name of the runtime with ``bin/restic``. A task without that runtime uses the restic of its node."""
-RESTIC_PACKAGES: Final = ("restic", "openssh", "ca-certificates")
-"""The conda packages that such a runtime needs."""
 INSPECT_REPOSITORY: Final = ("swarmctl", "volume", "inspect-repository")
 """Takes the arguments of ``LIST_SNAPSHOTS``, and prints a ``Listing``. A failure to list is part of that result."""
 LIST_SNAPSHOTS: Final = ("swarmctl", "volume", "list-snapshots")

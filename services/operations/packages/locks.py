@@ -11,6 +11,8 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.runtime_images import Runtime, RuntimePackage
 
 WHEEL_SOURCE: Final = "wheel"
+RESTIC_PACKAGES: Final = ("restic", "openssh", "ca-certificates")
+"""The conda packages of every runtime that uploads backups."""
 
 
 class LockedPackage(Value, frozen=True, kw_only=True):

@@ -7,9 +7,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from swarmbus.features.volume_backups.records import RESTIC_PACKAGES, RESTIC_RUNTIME
+from swarmbus.features.volume_backups.records import RESTIC_RUNTIME
 from swarmbus.features.volume_backups.workflows.restic_runtime import ensure_restic_image
 from swarmbus.operations.images import runtime_upload
+from swarmbus.operations.packages.locks import RESTIC_PACKAGES
 
 
 def test_restic_image_has_required_packages_and_uses_port_of_store(monkeypatch: pytest.MonkeyPatch) -> None:

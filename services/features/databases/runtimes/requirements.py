@@ -11,9 +11,8 @@ from contextlib import suppress
 from typing import Final
 
 from swarmbus.features.databases.records import Engine
-from swarmbus.features.volume_backups.records import RESTIC_PACKAGES
 from swarmbus.kit.errors import NotFound
-from swarmbus.operations.packages.locks import LockedRuntime
+from swarmbus.operations.packages.locks import RESTIC_PACKAGES, LockedRuntime
 
 PYTHON: Final = "3.13"
 _SERVERS: Final = {Engine.POSTGRES: "postgresql", Engine.VALKEY: "valkey-server"}
