@@ -64,7 +64,8 @@ class StateUploadController(Controller):
     def _find_target(self) -> _Target | None:
         state = self._requests.state
         settings = find_settings(state)
-        if settings is not None and settings.mode is Mode.ENABLED and settings.cluster_id in state.clusters:
+        cluster_id = None if state.cluster is None else state.cluster.id
+        if settings is not None and settings.mode is Mode.ENABLED and settings.cluster_id == cluster_id:
             with suppress(FailedPrecondition):  # The status reports a missing secret.
                 return _Target(settings, read_destination(state, settings), read_master_key(state, settings))
         return None
