@@ -88,7 +88,7 @@ class UploadStatus(Value, frozen=True, kw_only=True):
 
 
 class Status(Value, frozen=True, kw_only=True):
-    """What the leader has uploaded. Only the leader writes it."""
+    """The outcome of the leader's uploads. Only the leader writes it."""
 
     location: str = ""
     """The ``Settings.format_location`` that this describes. The status of another location doesn't count."""

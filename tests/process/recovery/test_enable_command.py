@@ -29,7 +29,6 @@ volumes:
 
 def backup(cluster: DatabaseCluster, *arguments: str, user: str = "ada", fails: bool = False) -> str:
     result = cluster.swarmctl("backup", *arguments, user=user, code=None)
-    print(arguments, result.stderr, result.stdout)
     assert bool(result.returncode) == fails, result.stderr
     return result.stderr + result.stdout
 

@@ -23,9 +23,9 @@ from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
-from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service
+from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service, Task
 from swarmbus.kit.model.security.users import User, UserRole
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Mount, SecretSpec, TaskSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Global, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import find_service_errors
@@ -69,6 +69,10 @@ class Cluster(MemorySwarm):
         self.advance_time(5)
         if mode is not None:
             self.store(replace(self.settings, mode=mode))
+
+    def running(self, name: str = "web") -> list[Task]:
+        tasks = self.state.tasks_of_service(self.service(name).id).values()
+        return [each for each in tasks if each.status.state is TaskState.RUNNING]
 
     def store(self, record: Settings | Status) -> None:
         spec = records.encode_record(record)
@@ -212,7 +216,7 @@ def test_restore_from_file_pauses_backups() -> None:
 
 
 def test_operator_cannot_use_or_change_backups() -> None:
-    cluster, user = Cluster(), User(name="bob", role=UserRole.OPERATOR)
+    cluster, user = Cluster(), User(name="bob", role=UserRole.OPERATOR, public_key=bytes(32), ends_at=4e9)
     secrets = cluster.state.secrets.values()
     future = SecretSpec(annotations=Annotations(name=records.format_credential_secret_name("SSH_KEY")), data=b"x")
     specs = (build_spec("a_b", secrets=(build_secret_reference(each, "file"),)) for each in secrets)
@@ -261,6 +265,6 @@ def test_remedy_covers_unpinned_volume() -> None:
     assert len(cluster.jobs) == 2
     assert "volume" not in {each.kind for each in cluster.report.gaps}
     cluster.add_node("n2")
-    cluster.scale("web", 4)
+    cluster.create_service(with_volume("everywhere", "shared", mode=Global()))
     cluster.advance_time(5)
     assert any("also uses other copies" in each.problem for each in cluster.report.gaps)

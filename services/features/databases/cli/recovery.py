@@ -20,6 +20,7 @@ from swarmbus.features.databases.records import RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.runtime.files import sync_directory
 
@@ -124,15 +125,17 @@ async def _promote(context: Context, flags: argparse.Namespace) -> int:
     if retired is None:
         return 1
     context.output.print_line(f"{flags.replace} now has the data of {flags.name}")
-    _print_retired(context, flags.replace, retired)
+    await _print_retired(context, flags.replace, retired)
     return 0
 
 
-def _print_retired(context: Context, name: str, retired: str) -> None:
+async def _print_retired(context: Context, name: str, retired: str) -> None:
     context.output.print_line(f"the previous data is in the stopped database {retired}")
     context.output.print_to_stderr(
         f"to return to it, run `swarmctl db promote {retired} --replace {name}`; to delete it, `swarmctl db rm {retired}`"
     )
+    if any(is_background_copy(each.spec.task) for each in await context.client.services.list()):
+        return  # The leader backs up the new state.
     context.output.print_to_stderr(
         f"take a new cluster backup with `swarmctl backup create`, because an earlier one gives {name} the previous data"
     )
@@ -170,7 +173,7 @@ async def _upgrade(context: Context, flags: argparse.Namespace) -> None:
 
     database, retired = await upgrade_database(context, flags.name, flags.version)
     context.output.print_line(f"{flags.name} now runs PostgreSQL {flags.version}")
-    _print_retired(context, flags.name, retired)
+    await _print_retired(context, flags.name, retired)
     if database.declared_as:
         context.output.print_to_stderr(f"before the next deployment, set postgres:{flags.version} in the stack file")
 

@@ -126,8 +126,11 @@ async def preview_promotion(context: Context, name: str, *, volume: str, replace
     async def run(context: Context) -> str:
         seen = (volume, replaced.data_volume)
         retired = await promote.promote_database(context, name, old.name, force=True, seen=seen)
+        outcome = f"the previous data is in the stopped database {retired}"
+        if status.has_cluster_backup:
+            return outcome
         return (
-            f"the previous data is in the stopped database {retired}\n"
+            f"{outcome}\n"
             f"take a new cluster backup with `swarmctl backup create`, because an earlier one gives {old.name} that data"
         )
 

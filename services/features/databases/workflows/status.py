@@ -307,7 +307,7 @@ def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have
     ):
         yield (
             f"{name} and its backups are both on {status.node}, so they protect against mistakes, but not against the "
-            f"loss of that host or its disk: add a node, or run `swarmctl db update {name} --backup-to s3://HOST/BUCKET`"
+            "loss of that host or its disk: run `swarmctl backup enable s3://HOST/BUCKET --kit recovery.kit`"
         )
     is_temporary = database.is_preview or database.expires_at is not None
     lacks_job = any(each.id.endswith(":backup-job") for each in issues)

@@ -89,7 +89,7 @@ async def store_secrets(context: Context, values: Mapping[str, str]) -> None:
 
 
 async def store_kit_secrets(context: Context, kit: Kit) -> Settings:
-    """Store a kit's keys and credentials for a recovery, in place of those of an earlier attempt.
+    """Store a kit's keys and credentials for a recovery, replacing those of an earlier attempt.
 
     Return the settings, for the caller to complete with the image and to write. Raises FailedPrecondition if the cluster
     has backups of its own with another key.
