@@ -114,6 +114,7 @@ LONG_TESTS = {
     "process/provisioning/test_installation_repair.py::test_upgraded_": "process/provisioning/test_python_copy.py",
     "process/recovery/test_enable_command.py": "unit/recovery/test_enabled_backups.py",
     "process/recovery/test_cluster_volumes.py": "unit/volume_backups/test_cluster_jobs.py",
+    "process/recovery/test_recovery_failures.py": "process/recovery/test_recovery_kit.py",
     "process/recovery/test_state_backups.py": "shell/recovery/test_state_store.py",
     "process/releases/test_reference_workload.py": "sim/test_ordinary_edits.py",
     "process/swarm_migration/test_swarm_migration_guide.py": "shell/swarm_migration/test_stack_migration.py",

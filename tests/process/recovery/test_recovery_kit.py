@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 pytestmark = MARKS
 
 
-def test_recovery_kit_brings_back_lost_cluster_after_harmless_rehearsal(tmp_path: Path) -> None:
+def test_recovery_kit_restores_lost_cluster_after_harmless_rehearsal(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     recover = ("backup", "recover", shop.kit)
     with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket:

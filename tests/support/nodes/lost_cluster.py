@@ -81,11 +81,7 @@ class Shop:
         """Start a new cluster. Afterward, its processes are killed and its files are deleted."""
         with Swarm(self.directory / name, timers=SHORT_CRASH_WATCH) as swarm:
             node = swarm.start(name)
-            try:
-                yield node
-            except BaseException as error:
-                error.add_note(node.log_tail())
-                raise
+            yield node
             node.kill()
 
     def write(self, name: str, text: str) -> str:
@@ -123,7 +119,7 @@ class Shop:
 
 def run(node: SwarmNode, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
     done = run_swarmctl("-s", node.control_socket, *arguments, timeout_s=120)
-    print("$ swarmctl", *arguments, f"\n{done.stderr}{done.stdout}")
+    print("$ swarmctl", *arguments, f"\n{done.stderr}{done.stdout}", flush=True)  # noqa: T201 - shown after a failure
     assert done.returncode == code, done.stderr + run_swarmctl("-s", node.control_socket, "why").stdout
     return done
 

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import UsageError
-from swarmbus.features.recovery.core.progress import DataResult, Progress, RecoveryRequest, check_same_recovery
+from swarmbus.features.recovery.core.progress import DataResult, Progress, RecoveryRequest, Remark, check_same_recovery
 from swarmbus.features.recovery.kit_file import KIT_BYTES_MAX, read_kit
 from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.recover import RECOVERY, RUN_AGAIN, check_new_cluster, fetch_progress
+from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.recovery.workflows.settings import (
     fetch_credentials,
     fetch_settings,
@@ -85,9 +86,6 @@ class RecoverCommand:
         if progress is None:
             raise FailedPrecondition("the recovery has finished, but its report was removed")
         await _print_report(context, progress, is_json=flags.json)
-        if self._has_replacements and not self._request.is_rehearsal:
-            command = "`swarmctl backup status`"
-            context.output.print_warnings([f"the kit lacks the replaced settings; {command} shows how to update it"])
         if any(each.is_failure for each in progress.list_remarks()):
             raise FailedPrecondition(f"the recovery is incomplete: {RUN_AGAIN}")
 
@@ -183,6 +181,8 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
     items = [DataResult(kind="state", name="cluster", as_of=progress.state_at)]
     items += (each.result for each in progress.items if each.result is not None)
     sites, remarks = progress.verification.sites if progress.verification else (), list(progress.list_remarks())
+    backups = await fetch_report(context)
+    remarks += (Remark(text=each.problem, remedy=each.remedy) for each in backups.gaps)
     is_rehearsal, is_complete = progress.request.is_rehearsal, not any(each.is_failure for each in remarks)
     if is_json:
         summary = {"cluster": progress.cluster_id, "rehearsal": is_rehearsal, "complete": is_complete}
@@ -208,7 +208,7 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
         output.print_line(f"rehearsed the recovery of cluster {progress.cluster_id}; its backups are unchanged")
     elif is_complete:
         output.print_line(f"recovered cluster {progress.cluster_id}")
-    if (settings := await fetch_settings(context)) is not None and settings.mode is Mode.ENABLED:
+    if backups.mode == Mode.ENABLED:
         output.print_line("backups continue with the same kit; see `swarmctl backup status`")
 
 

@@ -41,7 +41,14 @@ from swarmbus.features.recovery.records import (
 )
 from swarmbus.features.recovery.workflows.recover_checks import verify_services
 from swarmbus.features.recovery.workflows.settings import activate, fetch_credentials, fetch_settings, get_destination
-from swarmbus.features.recovery.workflows.state_store import SavedState, list_clusters, load_state, restore_images
+from swarmbus.features.recovery.workflows.state_store import (
+    CredentialsRejected,
+    DestinationUnreachable,
+    SavedState,
+    list_clusters,
+    load_state,
+    restore_images,
+)
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import DataItem, RecoverySource
 from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
@@ -245,6 +252,7 @@ class _Recovery:
 
     async def _fetch_usage(self, node_ids: set[NodeId]) -> Sequence[NodeUsage]:
         """Wait for the disk usage of the nodes, which a new node or a new leader has only after a heartbeat."""
+        usage: Sequence[NodeUsage] = ()
         for _ in range(USAGE_WAIT_S):
             usage = await self._client.nodes.list_usage()
             if node_ids <= {each.node_id for each in usage if each.disks}:
@@ -368,6 +376,8 @@ async def _run(context: Context, request: RecoveryRequest, journal: Journal[Chec
         if failures := [each.text for each in progress.list_remarks() if each.is_failure]:
             raise FailedPrecondition("; ".join(failures))
     except SwarmError as error:
+        if isinstance(error, CredentialsRejected):
+            error.add_note("replace each outdated credential of the kit with --backup-secret-file VARIABLE=FILE")
         if journal.is_forward_only and not is_transient(error):
             journal.is_abandoned = True
             error.add_note(RUN_AGAIN)
@@ -375,7 +385,10 @@ async def _run(context: Context, request: RecoveryRequest, journal: Journal[Chec
             failed = (journal.checkpoint or Checkpoint()).failed_selections + 1
             await journal.save(journal.step, Checkpoint(failed_selections=failed))
             if failed >= SELECTION_ATTEMPTS_MAX:
-                raise FailedPrecondition(f"cannot start the recovery: {error}") from None
+                rejection = FailedPrecondition(f"cannot start the recovery: {error}")
+                if isinstance(error, DestinationUnreachable):
+                    rejection.add_note("if the backups were moved, set their location with --from")
+                raise rejection from None
         raise
 
 

@@ -107,7 +107,7 @@ class _ServiceCheck:
         return result
 
     async def _check_site(self, address: PublishedAddress, path: str) -> HttpResult:
-        """Request a task first, because a gateway's login page or its own 404 says nothing about the application."""
+        """Request a task first, because a gateway's login page or its own 404 shows nothing about the application."""
         client, ingress, direct = self._context.client, address.port.ingress, None
         tasks = await client.services.tasks(self._service.id)
         if task := next((x for x in tasks if x.status.state is x.desired_state is TaskState.RUNNING), None):
@@ -168,7 +168,7 @@ async def request_site(host: str, address: PublishedAddress, path: str) -> HttpR
 
 
 async def find_certificate_problem(host: str, address: PublishedAddress) -> str:
-    """Return why a site's certificate is invalid for its name or the current time. Its issuer may be a private CA."""
+    """Return the problem with the name or the dates of a site's certificate. Its issuer may be a private CA."""
     try:
         async with asyncio.timeout(GUESS_TIMEOUT_S):
             _, writer = await _connect(host, address)

@@ -1,0 +1,86 @@
+"""Recovers a cluster despite failures, and onto a bare host over ssh."""
+
+from __future__ import annotations
+
+import hmac
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.recovery.kit_file import format_kit, read_kit
+from swarmbus.features.recovery.records import derive_data_key
+from swarmbus.kit.model.states import TaskState
+from tests.support.hosts.ports import free_port, free_remote_api
+from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.nodes.lost_cluster import MARKS, Shop, run
+from tests.support.nodes.swarm import SWARMCTL, SwarmNode, clean_environment
+from tests.support.third_party.minio import run_minio
+from tests.support.waiting import wait_until
+
+pytestmark = MARKS
+
+
+def kill_command_at_step(node: SwarmNode, step: str, *arguments: str) -> None:
+    command = (*SWARMCTL, "-s", node.control_socket, *arguments)
+    with subprocess.Popen(command, env=clean_environment(), stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert any(step in line for line in process.stderr)
+        finally:
+            process.kill()
+
+
+def test_recovery_continues_after_crashes_outage_and_missing_volume(tmp_path: Path) -> None:
+    shop, address = Shop(tmp_path), f"127.0.0.1:{free_port()}"
+    recover = ("backup", "recover", shop.kit)
+    with ExitStack() as storage:
+        with shop.start_node("lost") as node:
+            shop.create(node, storage.enter_context(run_minio(tmp_path, address)))
+        name = hmac.digest(derive_data_key(read_kit(shop.kit).master_key).encode(), b"repository:shop_data", "sha256")
+        [repository] = tmp_path.glob(f"s3/shop/*/{name[:16].hex()}")
+        repository.rename(tmp_path / "hidden")
+
+        with shop.start_node("new") as node, node.client() as client:
+            assert "not restored" in run(node, *recover, code=1).stdout
+            assert [each.status.state for each in client.services.tasks("shop_worker")] == [TaskState.RUNNING]
+            assert not any(each.node_id for each in client.services.tasks("shop_web"))
+            assert [each.state for each in client.operations.list()] == ["failed"]
+            client.services.remove("shop_worker")
+
+            (tmp_path / "hidden").rename(repository)
+            kill_command_at_step(node, "restoring the data", *recover)
+            storage.close()
+            node.kill_process("dispatcher")
+            operation = client.operations.list()[-1]
+            wait_until(lambda: "retrying" in "".join(client.operations.follow(operation.id).lines), "the outage", 90)
+            storage.enter_context(run_minio(tmp_path, address))
+            run(node, *recover)
+            assert shop.visit() == "hello migrated order1"
+            assert "shop_worker" not in node.swarmctl("service", "ls")
+            assert "lost" not in node.swarmctl("node", "ls")
+            shop.deploy(node)
+
+
+@pytest.mark.system
+@pytest.mark.skipif(MISSING != "", reason=MISSING)
+def test_init_recovers_earlier_time_with_replaced_credentials_and_location(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket:
+        with shop.start_node("lost") as node, node.client() as client:
+            shop.create(node, bucket)
+            at = str(client.version().at)
+            shop.visit("/mistake")
+            run(node, "volume", "backup", "shop_data")
+        kit = read_kit(shop.kit)
+        outdated = replace(kit, to=f"{bucket}-old", credentials=kit.credentials | {"AWS_SECRET_ACCESS_KEY": "revoked"})
+        init = ("init", "m1", "--recover", shop.write("old.kit", format_kit(outdated)), "--from", bucket)
+        key = ("--backup-secret-file", f"AWS_SECRET_ACCESS_KEY={tmp_path / 's3-key'}")
+
+        with SshMachine(tmp_path / "m1", "m1") as machine:
+            rejection = machine.swarmctl(*init, "--", "--listen-remote-api", free_remote_api(), fails=True)
+            assert "--backup-secret-file" in rejection
+            assert "has backups from" in machine.swarmctl(*init, *key, "--at", "2020-01-01", fails=True)
+            assert "kit is outdated" in machine.swarmctl(*init, *key, "--at", at)
+            assert shop.visit() == "hello migrated order1"
