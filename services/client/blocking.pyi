@@ -29,7 +29,7 @@ from swarmbus.kit.messages import (
     volumes,
 )
 from swarmbus.kit.messages import rebalance as moves
-from swarmbus.kit.messages.backup import BackupItem
+from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.images import RegistryImage, StackStore
@@ -66,6 +66,7 @@ from swarmbus.kit.model.stored_operations import OperationScope, OperationState,
 class BlockingBackups:
     def read(self) -> tuple[BackupItem, ...]: ...
     def restore(self, parts: Iterable[BackupItem]) -> int: ...
+    def recover(self, batches: Iterable[tuple[StoredObject, ...]], *, at: float) -> None: ...
 
 class BlockingClusters:
     def get(self, ref: str = DEFAULT, *, stale: bool = False) -> Cluster: ...

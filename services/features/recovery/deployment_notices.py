@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_report
-from swarmbus.features.releases.interface.planning import DeploymentNoticesPart
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
@@ -15,6 +14,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations.context import Context
+from swarmbus.operations.notices_part import DeploymentNoticesPart
 
 
 async def _suggest_backups(context: Context, stack: str, earlier: Sequence[Service]) -> None:

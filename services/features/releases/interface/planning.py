@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases.workflows.deploying.notices_part import DeploymentNoticesPart
 from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
 from swarmbus.features.releases.workflows.planning.build import PackagedApp, Programs, SourceBuildsPart
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
@@ -16,7 +15,6 @@ from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 
 __all__ = [
     "DatabaseSetupPlan",
-    "DeploymentNoticesPart",
     "DeploymentPlan",
     "PackagedApp",
     "Programs",

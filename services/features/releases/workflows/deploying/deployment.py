@@ -26,7 +26,6 @@ from swarmbus.features.releases.records import (
     pack_plan,
 )
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
-from swarmbus.features.releases.workflows.deploying.notices_part import print_deployment_notices
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
@@ -69,6 +68,7 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.operations.context import Context
+from swarmbus.operations.notices_part import print_deployment_notices
 from swarmbus.operations.reachability import Reachability, find_public_hosts
 from swarmbus.operations.stacks import list_stack_services, record_expiry
 from swarmbus.spec.stack.file import StackFile
