@@ -96,6 +96,7 @@ LONG_TESTS = {
     "chaos/test_rootless_failover.py": "process/databases/test_postgres_members.py",
     "process/cluster/test_disaster_recovery_guide.py": "process/volume_backups/test_volume_backups.py",
     "process/databases/test_administration_commands.py": "shell/databases/test_password_rotation.py",
+    "process/databases/test_cluster_destination.py": "shell/databases/test_cluster_copies.py",
     "process/databases/test_dashboard_databases.py": "process/cli/test_first_run.py",
     "process/databases/test_database_commands.py": "process/databases/test_rootless_databases.py",
     "process/databases/test_database_workload.py": "process/databases/test_stack_database_changes.py",

@@ -113,7 +113,7 @@ def _list_coverage(view: StoreView, now: float) -> Iterator[ItemCoverage]:
 
 
 def _describe_lag(view: StoreView, server: Service, database: Database, job: Service | None, now: float) -> str:
-    """Return why a database's copy lacks data although no run of its job has failed, or an empty string."""
+    """Return the reason that a database's copy lacks data although no run of its job has failed, or an empty string."""
     name = database.name
     if job is None:
         volume = view.find_pinned_volume(VolumeKey(engine="", name=history.get_backed_up_volume(database)))

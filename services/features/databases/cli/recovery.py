@@ -47,7 +47,7 @@ def _add_restore_arguments(parser: CommandParser) -> None:
         dest="location",
         metavar="LOCATION",
         help="restore from a remote copy, such as s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY, even if this cluster "
-        "has no database NAME",
+        "has no database NAME; `cluster` is the destination of `backup enable`",
     )
     parser.add_argument(
         "--instance",

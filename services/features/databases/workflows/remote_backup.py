@@ -49,6 +49,7 @@ from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_r
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore, is_cluster_job
 from swarmbus.features.volume_backups.workflows import jobs, restore
 from swarmbus.features.volume_backups.workflows.backup import wait_for_run
+from swarmbus.features.volume_backups.workflows.cluster_copies import get_source_repository, names_cluster_destination
 from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
@@ -220,9 +221,8 @@ async def report_cluster_copy(context: Context, database: Database) -> None:
     """Print how to restore a database that is about to be removed, if the cluster's destination has it."""
     job = await _find_job(context, database, is_cluster=True)
     if job is not None and job.job_status is not None and job.job_status.saved:
-        command = swarmctl(
-            "db restore", database.name, "--from", get_job_settings(job.spec).to, "--as", f"{database.name}-new"
-        )
+        target = ("--as", database.name, *(("--stack", database.stack) if database.stack else ()))
+        command = swarmctl("db restore", database.name, "--from", records.CLUSTER_DESTINATION, *target)
         context.output.print_to_stderr(f"the cluster's copy of {database.name} is not deleted: {command} restores it")
 
 
@@ -422,11 +422,7 @@ def _with_idle_time(copy: RemoteCopy, cluster_job: Service | None) -> RemoteCopy
 
 def open_cluster_repository(source: RecoverySource, name: str) -> Repository:
     destination = source.destination
-    return Repository(
-        destination.to,
-        jobs.BackupRepository(_name_repository(name), (destination.to,), destination.secrets),
-        destination.image,
-    )
+    return Repository(destination.to, get_source_repository(source, _name_repository(name)), destination.image)
 
 
 def get_former_name(database: Database) -> str:
@@ -456,11 +452,11 @@ async def open_repository(
 
     ``engine`` selects only the runtime that supplies restic.
     """
-    await check_remote_backup(context, remote, "--from")
+    own = next(reversed(list_jobs(await context.client.services.list(), name)), None)
     for source in await fetch_cluster_sources(context):
-        to = source.destination.to  # Without the cluster's ID, credentials mean a destination of ``--backup-to``.
-        if remote.to.rstrip("/") in {to, to if remote.secrets else to.rpartition("/")[0]}:
+        if names_cluster_destination(remote.to, source.destination.to, own, has_secrets=bool(remote.secrets)):
             return open_cluster_repository(source, name)
+    await check_remote_backup(context, remote, "--from")
     destination = destinations.parse_destination(remote.to, "--from")
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=False)
     where = await jobs.prepare_destination_args(context, remote.to, destination, given)

@@ -31,6 +31,7 @@ from swarmbus.features.volume_backups.core.stores import (
 from swarmbus.features.volume_backups.records import (
     CONSISTENT_SUFFIX,
     DUMP_COMMAND,
+    IS_ARCHIVE,
     RESTORE_TEST_LABEL,
     UNREACHABLE_EXIT_CODE,
     format_branch_remedy,
@@ -108,7 +109,10 @@ def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service, b
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if entry.backup_state == BACKUP_INCONSISTENT and not parse_restore_test_failure(restore_test):
         restore_test = ""  # The test passed on another snapshot, or in a release that didn't check for live files.
-    return replace(entry, saved_at=get_backed_up_time(view, job), restore_test=restore_test)
+    # The job of an archive reports the time of its data, which a later run doesn't advance if the archiver has stalled.
+    is_archive = any(each.partition("=")[0] == IS_ARCHIVE for each in job.spec.task.container.env)
+    saved_at = latest_backup_time(job) if is_archive else get_backed_up_time(view, job)
+    return replace(entry, saved_at=saved_at, restore_test=restore_test)
 
 
 def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
