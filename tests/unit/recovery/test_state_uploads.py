@@ -127,7 +127,7 @@ def test_state_upload_follows_finished_job_unless_scheduled(schedule: CronSchedu
     cluster.create_service(replace(service_spec("job", command=("true",)), mode=ReplicatedJob(schedule=schedule)))
     cluster.upload_after(0)
     cluster.advance_time(61)
-    cluster.end_task(cluster.running("job")[0], TaskState.COMPLETE)
+    cluster.end_task(cluster.tasks("job")[0], TaskState.COMPLETE)
     assert cluster.count_uploads() == uploads
 
 
