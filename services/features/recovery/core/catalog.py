@@ -16,7 +16,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 
-SILENCE_S: Final = 86400.0
+INACTIVE_S: Final = 86400.0
 """A running cluster uploads its state more often than this."""
 _SIGNATURE_BYTES: Final = 32
 
@@ -39,7 +39,7 @@ class StateStamp(SignedRecord, frozen=True, kw_only=True):
 
 
 class StateDetails(SignedRecord, frozen=True, kw_only=True):
-    """What the leader derived from the tasks, which a state doesn't include."""
+    """The facts that the leader derived from the tasks, which a state doesn't include."""
 
     at: float
     current_images: tuple[str, ...] = ()
@@ -125,7 +125,7 @@ def select_cluster(clusters: Sequence[SavedCluster], *, at: float | None = None,
     newest = max(started, key=lambda each: (each.id not in replaced, each.started_at, each.id))
     until = newest.written_at if at is None else min(at, newest.written_at)
     for other in started:
-        if other is not newest and other.written_at > max(newest.started_at, until - SILENCE_S):
+        if other is not newest and other.written_at > max(newest.started_at, until - INACTIVE_S):
             raise _build_choice_error("several clusters have written to the destination at the same time", started)
     if not newest.states:
         raise _build_choice_error(f"the state of the newest cluster, {newest.id}, is missing", started)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, split_into_batches
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
-from swarmbus.features.recovery.core.catalog import SILENCE_S, StateDetails
+from swarmbus.features.recovery.core.catalog import INACTIVE_S, StateDetails
 from swarmbus.features.recovery.core.store_service import is_store_service
 from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Status, is_recovery_object
 from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
@@ -42,7 +42,7 @@ from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import with_meta
 from swarmbus.kit.state.view import StoreView
 
-REFRESH_S: Final = SILENCE_S - 3600.0
+REFRESH_S: Final = INACTIVE_S - 3600.0
 """How often the leader uploads an unchanged state, and checks the destination."""
 SETTLE_S: Final = 3.0
 """An upload waits this long for the other changes of the same command."""
@@ -73,7 +73,7 @@ class CapturedState(Struct, frozen=True, kw_only=True):
         return [replace(empty, objects=each) for each in split_into_batches(self.groups)]
 
     def compute_digest(self, master_key: str) -> str:
-        """Return a digest of what a recovery depends on. Without the key, it doesn't help to guess a secret."""
+        """Return a digest of the fields that a recovery needs. Without the key, it doesn't help to guess a secret."""
         objects = [each for group in self.groups for each in group]
         services = (each for each in objects if isinstance(each, Service))
         recurring = {each.id for each in services if _is_scheduled(each) or is_recovery_object(each)}

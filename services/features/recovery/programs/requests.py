@@ -141,7 +141,7 @@ def _list_expired_states(listing: Listing) -> list[Snapshot]:
 def _read_state(repository: ResticRepository, snapshot_id: str) -> bytes:
     """Return a state's content. Raises DataLoss only if reading fails twice while the storage responds."""
     with TemporaryDirectory() as directory:
-        target = Path(directory, FILE_NAME)
+        target, cause = Path(directory, FILE_NAME), ""
         for _ in range(2):
             try:
                 repository.run("dump", "-q", "--target", str(target), "--", snapshot_id, FILE_NAME)
