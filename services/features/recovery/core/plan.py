@@ -449,7 +449,8 @@ class _Planner:
         ids = dict.fromkeys(each for spec in specs for each in iter_secret_and_config_ids(spec.task.container))
         superseded = (file for each in ids if (file := self._files.get(each)) and file.superseded_by)
         tasks = carry_over_tasks(service, self._tasks.get(service.id, ()), self._nodes)
-        return (*superseded, *records, *((build_spec_version(service), *tasks) if tasks else ()), service)
+        templates = [build_spec_version(service)] if tasks else []
+        return (*superseded, *records, *templates, *tasks, service)
 
     def _iter_lost_volumes(self, services: Sequence[Service]) -> Iterator[_Group]:
         """Yield the pins of the volumes that services mount and that aren't restored, each with its lost node."""
