@@ -125,7 +125,7 @@ def recover(cluster: Cluster, objects: Sequence[Object], item: DataItem, *, at_w
         checkpoint=type(None),
         result=RecoveredItem,
         describe=lambda _: OperationScope(title="", subjects=(), timeout_s=1.0),
-        run=lambda context, x, _: PART.recover_item(context, x, objects, min(cluster.state.nodes), is_rehearsal=False),
+        run=lambda context, x, _: PART.recover_item(context, x, objects, "n1", is_rehearsal=False),
     )
 
     async def run(context: Context) -> None:
@@ -223,6 +223,7 @@ def test_recovery_follows_promotion_that_only_state_or_only_copy_has(bucket: Buc
     lost = build_cluster(create("prod"), create("copy"))
     before, replaced, promoted = save(lost), bucket.upload(lost), bucket.upload(lost, "copy")
     lost.run(promote_copy)
+    assert lost.databases["prod"].terms[0].since == 0
     assert {name: x.snapshot_id for name, x in list_items(save(lost)).items()} == {
         "prod": promoted,
         "prod-old": replaced,
@@ -295,7 +296,9 @@ def test_database_of_preview_is_recreated_empty_with_warning() -> None:
 def test_waiting_database_is_recovered_or_replaced_after_failed_attempt(bucket: Bucket) -> None:
     async def restore_without_data(context: Context) -> None:
         objects = (*lost.state.local_volumes.values(), *save(lost))
-        lost_volumes = (replace(x, node_id="lost") if isinstance(x, LocalVolume) else x for x in objects)
+        lost_volumes = (
+            replace(x, id=f"lost//{x.name}", node_id="lost") if isinstance(x, LocalVolume) else x for x in objects
+        )
         await context.client.backups.recover(split_into_batches((each,) for each in lost_volumes), at=1.0)
 
     lost = build_cluster(create("prod"))

@@ -76,7 +76,9 @@ def read_terms(database: Database, services: Sequence[Service]) -> tuple[Term, .
     if server is None:
         return (Term(volume=volume),)
     later = (definitions.read_database(x) for x in services if x.meta.created_at >= server.meta.created_at)
-    has_rival = any(x and x.former_name == name and x.instance.major_version >= version for x in later)
+    # A promotion stores the retired database first, which then still has this instance.
+    others = (x for x in later if x and x.instance.data_volume != database.instance.data_volume)
+    has_rival = any(x.former_name == name and x.instance.major_version >= version for x in others)
     # An upgraded copy has no data of its own before it gets the name.
     is_first = database.former_name or is_created_for(volume, name) or is_created_for(volume, f"{name}-v{version}")
     if is_first and not has_rival:

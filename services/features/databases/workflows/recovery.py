@@ -219,7 +219,9 @@ class _Recovery:
                     raise
             else:
                 return
-        self.warnings.append(f"the copy of database {self.database.name} is partly damaged, so older files were used")
+        self.warnings.append(
+            f"the first restore of database {self.database.name} failed, so its whole archive was used"
+        )
         await self._fill(*second)
 
     async def _fill(self, download: Download, at: float | None) -> None:
