@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from swarmbus.cli.framework.parser import CommandParser
 async def _run_request(_context: Context, _flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.programs.requests import run_request  # noqa: PLC0415 - only for this subcommand
 
+    os.environ["TMPDIR"] = str(Path.cwd())  # The files of a killed request are then removed with the task.
     sys.stdout.buffer.write(run_request(sys.stdin.buffer.read()))
     sys.stdout.buffer.flush()
 
