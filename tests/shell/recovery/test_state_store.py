@@ -125,3 +125,8 @@ def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) 
     assert "damaged" in cluster.request(store.RestoreImages(to=cluster.to, images=(second,))).problems[second]
     with pytest.raises(DataLoss, match="rename directory"):
         cluster.request(store.Prune(to=cluster.to, images=()))
+
+
+def test_stack_image_restore_needs_no_cluster_store(cluster: Cluster) -> None:
+    image = f"127.0.0.1:4252/team/app@sha256:{'0' * 64}"
+    assert cluster.request(store.RestoreImages(to=cluster.to, images=(image,))).problems.keys() == {image}

@@ -168,7 +168,7 @@ class ImageRepository:
 
         with ThreadPoolExecutor(_PARALLEL_BUNDLES) as pool:
             list(pool.map(extract, self._bundles))
-        store_for_task(Path.cwd()).finish_upload(0)
+        _open_store("").finish_upload(0)  # The agent then reports its new copies.
         return {
             image: next(filter(None, map(failures.get, self._get_blobs(image))), "its backup is incomplete")
             for image in images
