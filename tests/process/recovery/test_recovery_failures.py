@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import json
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,7 +13,9 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.kit_file import format_kit, read_kit
 from swarmbus.features.recovery.records import derive_data_key
+from swarmbus.features.volume_backups.core.cluster_jobs import name_cluster_repository
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from tests.support.hosts.ports import free_port, free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.lost_cluster import MARKS, Shop, run
@@ -32,21 +35,29 @@ def kill_command_at_step(node: SwarmNode, step: str, *arguments: str) -> None:
             process.kill()
 
 
+def read_state_time(node: SwarmNode) -> float:
+    items = json.loads(node.swarmctl("backup", "status", "--json"))["items"]
+    return next(each["as_of"] for each in items if each["kind"] == "state")
+
+
 def test_recovery_continues_after_crashes_outage_and_missing_volume(tmp_path: Path) -> None:
     shop, address = Shop(tmp_path), f"127.0.0.1:{free_port()}"
     recover = ("backup", "recover", shop.kit)
     with ExitStack() as storage:
         with shop.start_node("lost") as node:
             shop.create(node, storage.enter_context(run_minio(tmp_path, address)))
-        name = hmac.digest(derive_data_key(read_kit(shop.kit).master_key).encode(), b"repository:shop_data", "sha256")
+        label = f"repository:{name_cluster_repository(VolumeKey(engine='', name='shop_data'))}"
+        name = hmac.digest(derive_data_key(read_kit(shop.kit).master_key).encode(), label.encode(), "sha256")
         [repository] = tmp_path.glob(f"s3/shop/*/{name[:16].hex()}")
         repository.rename(tmp_path / "hidden")
 
         with shop.start_node("new") as node, node.client() as client:
+            other = shop.write("other.kit", format_kit(replace(read_kit(shop.kit), master_key="another")))
+            assert "another recovery kit" in run(node, "backup", "recover", other, code=1).stderr
             assert "not restored" in run(node, *recover, code=1).stdout
             assert [each.status.state for each in client.services.tasks("shop_worker")] == [TaskState.RUNNING]
             assert not any(each.node_id for each in client.services.tasks("shop_web"))
-            assert [each.state for each in client.operations.list()] == ["failed"]
+            assert client.operations.list()[-1].is_incomplete
             client.services.remove("shop_worker")
 
             (tmp_path / "hidden").rename(repository)
@@ -72,7 +83,10 @@ def test_init_recovers_earlier_time_with_replaced_credentials_and_location(tmp_p
             shop.create(node, bucket)
             at = str(client.version().at)
             shop.visit("/mistake")
+            client.users.remove("olga")
+            removed_at = client.version().at
             run(node, "volume", "backup", "shop_data")
+            wait_until(lambda: read_state_time(node) > removed_at, "the removal of the user is backed up", 90)
         kit = read_kit(shop.kit)
         outdated = replace(kit, to=f"{bucket}-old", credentials=kit.credentials | {"AWS_SECRET_ACCESS_KEY": "revoked"})
         init = ("init", "m1", "--recover", shop.write("old.kit", format_kit(outdated)), "--from", bucket)
@@ -81,6 +95,8 @@ def test_init_recovers_earlier_time_with_replaced_credentials_and_location(tmp_p
         with SshMachine(tmp_path / "m1", "m1") as machine:
             rejection = machine.swarmctl(*init, "--", "--listen-remote-api", free_remote_api(), fails=True)
             assert "--backup-secret-file" in rejection
+            assert "recovery" not in machine.swarmctl("secret", "ls")
             assert "has backups from" in machine.swarmctl(*init, *key, "--at", "2020-01-01", fails=True)
             assert "kit is outdated" in machine.swarmctl(*init, *key, "--at", at)
             assert shop.visit() == "hello migrated order1"
+            assert "olga" not in machine.swarmctl("user", "ls")

@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from msgspec.structs import replace
-
-from swarmbus.features.recovery.kit_file import format_kit, read_kit
 from swarmbus.kit.model.states import TaskState
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.lost_cluster import HOST, MARKS, Shop, is_backed_up, run
@@ -35,10 +32,6 @@ def test_recovery_kit_restores_lost_cluster_after_harmless_rehearsal(tmp_path: P
         assert shop.list_bucket() == before
 
         with shop.start_node("new") as node, node.client() as client:
-            other = shop.write("other.kit", format_kit(replace(read_kit(shop.kit), master_key="another")))
-            run(node, "backup", "recover", other, code=1)
-            assert not [each.name for each in client.secrets.list() if "recovery" in each.name]
-
             report = json.loads(run(node, *recover, "--json").stdout)
             assert [each["name"] for each in report["items"] if each["as_of"]] == ["cluster", "shop_data"]
             assert [each["is_serving"] for each in report["sites"]] == [True]

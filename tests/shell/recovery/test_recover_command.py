@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import ssl
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,12 +16,14 @@ from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, 
 from swarmbus.features.recovery.kit_file import Kit, format_kit
 from swarmbus.features.recovery.records import Predecessor
 from swarmbus.features.recovery.rules import PART
-from swarmbus.features.recovery.workflows.recover_checks import find_certificate_problem, request_site
+from swarmbus.features.recovery.workflows.recover_checks import find_certificate_problem, request_site, verify_services
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ResourceId
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.objects import Endpoint, Node, NodeStatus, Resource, Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
-from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig
+from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.states import NodeState
+from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.fakes.pki import web_certificate
 from tests.support.running import run_async
 
@@ -100,3 +104,31 @@ def test_site_check_sends_site_name_to_gateway_address(name: str, days: float, p
 
     run_async(check())
     assert names == {"shop.example"}
+
+
+@pytest.mark.parametrize(
+    ("status", "converges", "was_broken", "failures"),
+    [(200, True, False, []), (502, True, False, [True]), (200, False, False, [True]), (502, True, True, [False])],
+)
+def test_verification_fails_only_for_service_that_worked_before(
+    status: int, converges: bool, was_broken: bool, failures: list[bool]
+) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 %d\r\n\r\n" % status)
+        writer.close()
+
+    async def check() -> None:
+        async with await asyncio.start_server(respond, "127.0.0.1", 0) as gateway:
+            port = PortConfig(target_port=80, published_port=gateway.sockets[0].getsockname()[1])
+            spec, client = ServiceSpec(annotations=Annotations(name="web")), AsyncMock()
+            client.services.get.return_value = service = Service(id="s", spec=spec, endpoint=Endpoint(ports=(port,)))
+            client.services.list.return_value, client.services.tasks.return_value = [service], []
+            client.services.wait.side_effect = None if converges else FailedPrecondition("it crashes")
+            client.nodes.list.return_value = [Node(id="n", status=NodeStatus(state=NodeState.READY, addr="127.0.0.1"))]
+            context = Context(client, CallbackReporter(None), Mock(monotonic=itertools.count(step=3600).__next__))
+            result = await verify_services(context, ["s"], ["s"] * was_broken)
+        assert [each.is_failure for each in result.remarks] == failures
+        assert [each.is_serving for each in result.sites] == [not failures]
+
+    run_async(check())
