@@ -13,6 +13,7 @@ from swarmbus.features.databases.core import definitions, history, recovery_poin
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, Manifest, decode_manifest
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns, measure_restore
 from swarmbus.features.databases.core.history_selection import is_only_history
+from swarmbus.features.databases.core.lost_data import format_empty_replacement
 from swarmbus.features.databases.core.recovery_points import RecoveryPoint
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
 from swarmbus.features.databases.core.specs import find_name_problems
@@ -32,7 +33,7 @@ from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecove
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Object, Service
-from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -107,10 +108,8 @@ async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
 
 
 def _suggest_replacement(database: Database) -> Remedy:
-    name, new = database.name, f"{database.name}-new"
-    stack = ("--stack", database.stack) if database.stack else ()
-    create = swarmctl("db create", new, "--engine", f"{database.engine}:{database.instance.major_version}", *stack)
-    empty = suggest("to start empty, run ", create, ", and then ", swarmctl("db promote", new, "--replace", name))
+    name = database.name
+    empty = suggest("to start empty, run ", format_empty_replacement(database, f"{name}-new"))
     if database.remote_backup is None:
         return empty
     return suggest("to use its own remote copy, ", definitions.format_restore_remedy(name), "; ", empty)

@@ -92,13 +92,16 @@ class Shop:
 
     def create(self, node: SwarmNode, bucket: str) -> None:
         """Deploy the shop with one order and a user, and wait for the first backup."""
+        self.create_site(node)
+        run(node, "backup", "enable", bucket, "--kit", self.kit, *SECRETS)
+
+    def create_site(self, node: SwarmNode) -> None:
         for name, value in {**CREDENTIALS, "greeting": "hello", "certificate": self._certificate}.items():
             node.swarmctl("secret", "create", name, self.write(name, value))
         node.swarmctl("user", "create", "olga", "--role", "operator", "--output", str(self.directory / "olga"))
         self.write("app/web.py", _WEB)
         self.deploy(node)
         assert self.visit("/order1") == "hello migrated order1"
-        run(node, "backup", "enable", bucket, "--kit", self.kit, *SECRETS)
 
     def deploy(self, node: SwarmNode) -> None:
         run(node, "stack", "deploy", "-c", self.write("stack.yaml", _STACK.replace("PORT", str(self.port))), "shop")

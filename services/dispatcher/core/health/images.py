@@ -12,7 +12,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext, build_service_
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
@@ -57,12 +57,20 @@ def find_image_issues(context: IssueContext, service: Service) -> Iterator[Issue
     )
 
 
+def _list_stacks_without_data(context: IssueContext) -> frozenset[str]:
+    waiting = (context.view.find_service_by_name(each.service) for each in context.volume_problems if each.tasks)
+    return frozenset(get_stack_name(each) for each in waiting if each is not None) - {""}
+
+
 def _suggest_upload(context: IssueContext, service: Service) -> Remedy:
     for part in load_parts(HealthPart):
         if remedy := part.suggest_image_upload(context.view, service):
             return remedy
+    # A deployment would wait for the data, and then roll back.
+    is_blocked = get_stack_name(service) in context.compute_once(_list_stacks_without_data)
+    first = suggest("recover the missing volumes that ", swarmctl("why"), " lists, and then ") if is_blocked else ""
     if service.spec.task.driver == "process":
-        return suggest("deploy it again from its source directory")
+        return suggest(first, "deploy it again from its source directory")
     stack = find_image_stack(service.spec.task.container.image)
     push = swarmctl("image push", *(("--stack", stack) if stack else ()), Placeholder("IMAGE"))
-    return suggest("deploy it again, or upload the same image with ", push)
+    return suggest(first, "deploy it again, or upload the same image with ", push)

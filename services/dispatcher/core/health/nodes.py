@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
-from swarmbus.dispatcher.core.control.nodes import find_raft_member
+from swarmbus.dispatcher.core.control.nodes import describe_directories_on_node, find_raft_member
 from swarmbus.dispatcher.core.health.context import IssueContext, format_finding, is_node_down
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, describe_node_outage
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
@@ -218,17 +218,22 @@ def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: 
     )
 
 
+def _suggest_former_node_fix(view: PlannerView, node: Node) -> Remedy:
+    join = "join the host with its state directory. If it is permanently lost, "
+    if describe_volumes_lost_with_node(view, node.id):  # After its removal, their services would start empty.
+        return suggest(join, "recover its volumes before you remove it: ", swarmctl("why"), " lists them")
+    if get_volume_protection().describe_data_on_node(view, node.id) or describe_directories_on_node(view, node.id):
+        return suggest(join, "run ", swarmctl("node rm --force", node.id), ", which abandons the files on it")
+    return suggest(join, "run ", swarmctl("node rm", node.id))
+
+
 def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, now: float) -> Iterator[Issue]:
     name = f"node {node.name or node.id}"
     state = f"{format_node_state(node).lower()}, {node.spec.availability.value}"
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
     tasks = [task for task in live if not is_standalone_container_task(view, task)]
     if node.backed_up_at is not None:
-        remedy = suggest(
-            "join the host with its state directory, or run ",
-            swarmctl("node rm", node.id),
-            " if it is permanently lost",
-        )
+        remedy = _suggest_former_node_fix(view, node)
         yield Issue(about=name, state=state, waits_for="its host to join the restored cluster", **remedy.fields)
     elif node.status.state is not NodeState.READY:
         message = f" ({node.status.message})" if node.status.message else ""

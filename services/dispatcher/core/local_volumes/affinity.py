@@ -386,6 +386,12 @@ def is_on_former_node(view: StoreView, volume: LocalVolume) -> bool:
     return node is not None and node.backed_up_at is not None
 
 
+def is_lost_since_restore(view: StoreView, key: VolumeKey) -> bool:
+    """Return whether a volume is pinned to a host that hasn't joined the restored cluster."""
+    pinned = view.find_pinned_volume(key)
+    return pinned is not None and is_on_former_node(view, pinned)
+
+
 def find_restore_job(services: Iterable[Service], key: VolumeKey) -> Service | None:
     """Return the newest job that restores a volume and isn't applied. The job may have failed."""
     jobs = (each for each in services if (restore := find_unapplied_restore(each.spec)) and restore.volume == key)

@@ -355,11 +355,20 @@ def _suggest_lost_volume_fix(
         )
     if owner := find_volume_owner(view, key):
         return suggest(recover, ", or ", owner.remedy)
-    restore = suggest("run ", swarmctl("volume restore", pinned.name), f" to resume {subject} from the backup, or ")
-    restore = restore if get_volume_protection().find_recovery(view, key) is not None else NO_REMEDY
+    restore = suggest("run ", swarmctl("volume restore", pinned.name), f" to resume {subject} from the backup")
+    recovery = get_volume_protection().find_recovery(view, key)
     has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
     effect = "abandon the data and choose among the other copies" if has_choice else "start with an empty volume"
-    return suggest(recover, ", or ", restore, "run ", discard, f" to {effect}")
+    abandon = suggest("run ", discard, f" to {effect}")
+    if recovery is None:
+        return suggest(recover, ", or ", abandon)
+    if is_on_former_node(view, pinned) and not has_choice:
+        if recovery.is_unreachable:
+            job = swarmctl("why", recovery.job_name)
+            return suggest(recover, ", or make its backups reachable (see ", job, "). If they are lost too, ", abandon)
+        if recovery.has_data:  # An empty volume would block the restore, and become the newest backup.
+            return suggest(recover, ", or ", restore)
+    return suggest(recover, ", or ", restore, ", or ", abandon)
 
 
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> Remedy:

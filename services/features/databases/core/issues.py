@@ -12,6 +12,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext, build_service_
 from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
+from swarmbus.features.databases.core.lost_data import is_data_lost, suggest_replacement
 from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
@@ -46,14 +47,16 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
         return VolumeOwner(remedy=suggest("run ", swarmctl("db rm --force", name), ", and deploy the preview again"))
     server = view.find_service_by_name(name)
     assert server is not None, "a database has the name of its server"
+    archiver = _find_archiver(view, database)
+    is_archive = definitions.is_archive_of(database.instance, key.name)
+    backed_up_by = "" if archiver is None or is_archive else archiver.name
+    if is_data_lost(view, database):
+        return VolumeOwner(remedy=suggest_replacement(view, database), backed_up_by=backed_up_by)
     if key.name == database.instance.archive_volume:
         return VolumeOwner(remedy=suggest_archive_recovery(view, server, database))
-    if definitions.is_archive_of(database.instance, key.name):
+    if is_archive:
         return VolumeOwner(remedy=suggest(f"remove the volume, because {name} has a new archive"))
-    archiver = _find_archiver(view, database)
-    owner = VolumeOwner(
-        remedy=definitions.format_restore_remedy(name), backed_up_by="" if archiver is None else archiver.name
-    )
+    owner = VolumeOwner(remedy=definitions.format_restore_remedy(name), backed_up_by=backed_up_by)
     if not database.instance.generation:
         return owner
     slot = definitions.list_member_volumes(database.instance).index(key.name) + 1
@@ -92,6 +95,8 @@ def suggest_runtime_upload(view: StoreView, service: Service) -> Remedy:
     else:
         server = view.find_service_by_name(service.name.removesuffix(definitions.ARCHIVER_SUFFIX))
         database = definitions.read_database(server or service)
+    if database is not None and is_data_lost(view, database):  # An update would wait for a server that can't start.
+        return suggest("recover the data first, as ", swarmctl("why"), f" shows for the volumes of {database.name}")
     return NO_REMEDY if database is None else suggest("run ", swarmctl("db update", database.name))
 
 
@@ -170,6 +175,8 @@ def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issu
     """Yield the issues that matter most while a server lacks tasks."""
     if (database := definitions.read_database(service)) is None or definitions.is_being_removed(service):
         return
+    if is_data_lost(context.view, database):
+        return  # The core reports the volumes, and every remedy below needs them.
     if _is_unattended(context, service):
         yield from _find_unfinished_conversion(context, service, database)
     if not database.is_stopped:

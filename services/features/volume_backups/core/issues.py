@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.health.context import (
 )
 from swarmbus.dispatcher.core.health.remedies import format_restart_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
+from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.features.volume_backups.core.status import (
     find_missed_backup_time,
@@ -45,6 +46,8 @@ from swarmbus.kit.state.view import StoreView
 
 
 def find_backup_issues(context: IssueContext, job: Service, backup: Backup) -> Iterator[Issue]:
+    if is_lost_since_restore(context.view, backup.volume):
+        return  # The volume has its own issue. No backup can run, and a new destination would hide the existing ones.
     if not latest_backup_time(job) and backup.volume in _list_volumes_of_unstarted_slots(context.view):
         return
     name, problem = backup.volume.name, find_worst_backup_problem(context.view, job, backup)

@@ -15,7 +15,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node
-from swarmbus.dispatcher.core.local_volumes.affinity import iter_local_volume_mounts
+from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore, iter_local_volume_mounts
 from swarmbus.dispatcher.core.local_volumes.protection import Recovery
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
@@ -52,7 +52,7 @@ from swarmbus.kit.messages.volumes import (
     LocalVolumeEntry,
     VolumeProblem,
 )
-from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
@@ -158,16 +158,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
             volume=name, node="", what=description, **remedy.fields, since=since, backup_job=job.id, backup_state=state
         )
 
-    store = next((each for each in iter_backup_stores(view) if backup_uses_store(backup, *each)), None)
-    outage = (
-        _find_missing_store_outage(view, backup, ref) if store is None else find_store_node_outage(view, *store, ref)
-    )
-    store_tasks = () if store is None else view.tasks_of_service(store[0].id).values()
-    started_at = [task.status.applied_at for task in store_tasks if task.status.state is TaskState.RUNNING]
-    if outage is None and store is not None and not started_at:
-        outage = Outage(
-            cause=f"service {store[0].name} is not running", remedy=suggest(f"fix the issue of {store[0].name}")
-        )
+    outage, started_at = _inspect_store(view, backup, ref)
     if outage is not None and outage.is_permanent:
         description = (
             f"{name} has no backup: the node of its destination, {backup.destination[0]}, was removed from the cluster"
@@ -220,6 +211,26 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         return build_problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)
     return None
+
+
+def _inspect_store(view: StoreView, backup: Backup, ref: str) -> tuple[Outage | None, list[float]]:
+    """Return the outage of a job's backup store, and the start times of the store's running tasks."""
+    store = next((each for each in iter_backup_stores(view) if backup_uses_store(backup, *each)), None)
+    outage = (
+        _find_missing_store_outage(view, backup, ref) if store is None else find_store_node_outage(view, *store, ref)
+    )
+    host = None if store is None else view.nodes.get(NodeId(store[1].node_id))
+    if outage and host and host.backed_up_at is not None and is_lost_since_restore(view, backup.volume):
+        # Without the volume, there is nothing to back up to a new destination.
+        join = suggest(f"join {host.name or host.id} to this cluster with its state directory")
+        outage = Outage(cause=outage.cause, remedy=join)
+    store_tasks = () if store is None else view.tasks_of_service(store[0].id).values()
+    started_at = [task.status.applied_at for task in store_tasks if task.status.state is TaskState.RUNNING]
+    if outage is None and store is not None and not started_at:
+        outage = Outage(
+            cause=f"service {store[0].name} is not running", remedy=suggest(f"fix the issue of {store[0].name}")
+        )
+    return outage, started_at
 
 
 def _find_dumped_database(view: StoreView, job: Service, backup: Backup) -> str:
