@@ -97,14 +97,7 @@ class AgentApp(DeferredReadinessMixin):
         self._records = HostRecords(settings.state_dir / "worker")
         self._downtime = DowntimeRecorder(settings.state_dir / "worker", runtime.clock, self._records)
         self._volumes = self._create_volume_mounter(volume_drivers or VolumeDriverRegistry(settings.volume_drivers))
-        self._local_volumes = LocalVolumeTracker(
-            cancel_copies=lambda key: self.tasks.cancel_background_copies(key),  # noqa: PLW0108 - self.tasks is created later
-            clock=runtime.clock,
-            owner=self._owner,
-            worker_dir=settings.state_dir / "worker",
-            engines=self._drivers.get_volume_capable_drivers,
-            mounted=lambda: self.tasks.get_local_volumes_in_use(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
-        )
+        self._local_volumes = self._create_volume_tracker()
         self._overlay = OverlayClient(
             runtime.bus,
             settings.socket("overlay"),
@@ -203,6 +196,16 @@ class AgentApp(DeferredReadinessMixin):
             node_id=self._runtime.node.facts.node_id,
             used=lambda: self.tasks.get_cluster_volumes_in_use(),  # noqa: PLW0108 - self.tasks is created later
             secrets=lambda: self.tasks.secret_values_by_id(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
+        )
+
+    def _create_volume_tracker(self) -> LocalVolumeTracker:
+        return LocalVolumeTracker(
+            clock=self._runtime.clock,
+            owner=self._owner,
+            worker_dir=self._settings.state_dir / "worker",
+            engines=self._drivers.get_volume_capable_drivers,
+            mounted=lambda: self.tasks.get_local_volumes_in_use(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
+            cancel_copies=lambda key: self.tasks.cancel_background_copies(key),  # noqa: PLW0108 - self.tasks is created later
         )
 
     def _create_copy_context(self) -> VolumeCopyContext:
