@@ -12,9 +12,8 @@ from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protect
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database, Operation, Unfinished
-from swarmbus.features.volume_backups.records import RECOVERY_KEY
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.state.view import StoreView
 
 
@@ -67,5 +66,6 @@ def _may_have_backup(view: StoreView, database: Database) -> bool:
     if database.remote_backup is not None or not is_lost_since_restore(view, key):
         return True
     recovery = get_volume_protection().find_recovery(view, key)
-    files = (x.target.name for each in view.services.values() for x in each.spec.task.container.secrets)
-    return (recovery is not None and not recovery.is_unreachable) or RECOVERY_KEY in files
+    # A recovered cluster can have a copy from its predecessor, which no job of this database refers to.
+    has_destination = any(is_background_copy(each.spec.task) for each in view.services.values())
+    return (recovery is not None and not recovery.is_unreachable) or has_destination
