@@ -56,14 +56,14 @@ class Cluster(UploadingCluster):
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def cluster(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     for name in ("bin", "secrets", "worker/process/task/work"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "secrets" / RECOVERY_KEY).write_text("key")
     (tmp_path / "bin/restic").write_text(f"""#!/bin/sh
 RESTIC_REPOSITORY={tmp_path}${{RESTIC_REPOSITORY#{SERVER}}}
 [ "$1" = init ] && exec {sys.executable} -c "{_CREATE}" {restic_repository.__file__} "$RESTIC_REPOSITORY"
-exec {find_restic("newest")} "$@"
+exec {find_restic(getattr(request, "param", "newest"))} "$@"
 """)
     (tmp_path / "bin/restic").chmod(0o755)
     monkeypatch.setenv("SWARMBUS_RUNTIME_RESTIC", str(tmp_path))
@@ -130,3 +130,15 @@ def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) 
 def test_stack_image_restore_needs_no_cluster_store(cluster: Cluster) -> None:
     image = f"127.0.0.1:4252/team/app@sha256:{'0' * 64}"
     assert cluster.request(store.RestoreImages(to=cluster.to, images=(image,))).problems.keys() == {image}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("cluster", ["system"], indirect=True)
+def test_state_and_intact_images_are_saved_with_restic_of_distribution(cluster: Cluster) -> None:
+    cluster.request(store.SaveState(to=cluster.to, record=b"r", content=b"state", images=()))
+    (snapshot_id,) = cluster.request(store.ListStates(to=cluster.to)).records
+    assert cluster.request(store.ReadState(to=cluster.to, snapshot_id=snapshot_id)).content == b"state"
+    corrupt, _ = images = cluster.push(b"1", b"layer"), cluster.push(b"2", b"intact")
+    cluster.locate(b"layer").write_bytes(b"LAYER")
+    assert cluster.request(store.SaveImages(to=cluster.to, images=images)).problems.keys() == {corrupt}
+    assert cluster.request(store.RestoreImages(to=cluster.to, images=images)).problems.keys() == {corrupt}

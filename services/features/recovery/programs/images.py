@@ -1,7 +1,7 @@
 """Copies images between a node's image stores and a repository.
 
 Each snapshot is a *bundle*: the concatenated blobs of some images, without those that an earlier bundle has. So a
-deployment reads only its new layers, and no blob is staged on disk.
+deployment reads only its new layers, and with restic 0.17 or later, no blob is staged on disk.
 
 Invariants:
 

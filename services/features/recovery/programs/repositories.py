@@ -5,9 +5,11 @@ One listing returns all tags, while each file would take another start of restic
 
 from __future__ import annotations
 
+import subprocess
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
@@ -59,8 +61,22 @@ def open_for_writing(repository: ResticRepository) -> Listing:
 
 def add_snapshot(repository: ResticRepository, value: Value, *command: str) -> None:
     """Store a command's output, with a value. If the command fails or is killed, restic stores no snapshot."""
-    source = ("--stdin-filename", FILE_NAME, "--stdin-from-command", "--", *command)
-    repository.run("backup", "--json", "--force", "--host", repository.name, *_format_tags(value), *source)
+    backup = ("backup", "--json", "--force", "--host", repository.name, *_format_tags(value))
+    if "--stdin-from-command" in repository.run("backup", "--help"):
+        repository.run(*backup, "--stdin-filename", FILE_NAME, "--stdin-from-command", "--", *command)
+        return
+    # Before version 0.17, restic would store the truncated output of a pipe. Requests run one at a time, so a fixed
+    # name in the task's directory is safe, and a killed request's file is overwritten.
+    staged = Path(FILE_NAME)
+    try:
+        with staged.open("wb") as file:
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.PIPE, check=False)
+        if done.returncode:
+            reason = done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+            raise FailedPrecondition(f"cannot write the backup to a temporary file: {reason}")
+        repository.run(*backup, FILE_NAME)
+    finally:
+        staged.unlink(missing_ok=True)
 
 
 def _format_tags(value: Value) -> Iterator[str]:

@@ -144,7 +144,7 @@ def _read_state(repository: ResticRepository, snapshot_id: str) -> bytes:
         target, cause = Path(directory, FILE_NAME), ""
         for _ in range(2):
             try:
-                repository.run("dump", "-q", "--target", str(target), "--", snapshot_id, FILE_NAME)
+                repository.run("restore", "-q", "--target", directory, "--", snapshot_id)
                 return target.read_bytes()
             except FailedPrecondition as error:
                 cause = error.message

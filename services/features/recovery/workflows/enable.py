@@ -215,7 +215,7 @@ async def _build_settings(context: Context, known: Settings | None, kit: Kit, se
         cluster_id=cluster_id,
         key_id=kit.key_id,
         secrets=secrets,
-        image=await ensure_restic_image(context) or (known.image if known else ""),
+        image=await ensure_restic_image(context, known.image if known else ""),
         predecessors=predecessors,
         enabled_at=known.enabled_at if known else 0.0,
         kit_digest=kit.digest,
