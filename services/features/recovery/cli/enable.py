@@ -50,7 +50,7 @@ def _add_enable_arguments(parser: CommandParser) -> None:
     add_hidden_flag_alias(parser, "--secret", "--backup-secret")
     add_boolean_flag(parser, "-d", "--detach", help="don't wait for the first complete copy")
     parser.add_argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)")
-    parser.declare_conflict("--timeout", "--detach")
+    parser.declare_ignored("--timeout", with_flag="--detach")
 
 
 async def _enable(context: Context, flags: argparse.Namespace) -> None:
