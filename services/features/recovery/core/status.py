@@ -22,7 +22,7 @@ from swarmbus.features.recovery.core.settings import (
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackedUpItem, BackupGap, BackupReport
 from swarmbus.features.recovery.records import Mode, Settings, UploadStatus, derive_kit_digest
 from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
-from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ItemCoverage
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Role
@@ -128,7 +128,12 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
         remedy = suggest("deploy their stacks again, or run ", swarmctl("image push", Placeholder("IMAGE")))
         problem = f"these images are not backed up, because no node supplied them: {names}"
         images = replace(images, problem=problem, remedy=remedy, is_warning=True)
-    found = (state, images, *list_coverage(view, now))
+    # A job can predate the loss of the destination's content. A database's time is that of its last commit.
+    data = (
+        replace(each, as_of=0.0) if each.kind == VOLUME_KIND and each.as_of < settings.enabled_at else each
+        for each in list_coverage(view, now)
+    )
+    found = (state, images, *data)
     return [replace(each, problem=_hide_destination(each.problem, settings)) for each in found]
 
 

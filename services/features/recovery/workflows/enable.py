@@ -34,6 +34,7 @@ from swarmbus.features.recovery.workflows.settings import (
     write_settings,
 )
 from swarmbus.features.recovery.workflows.state_store import probe
+from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
@@ -110,7 +111,7 @@ async def _apply_settings(
     if was_emptied:
         context.output.print_to_stderr(f"warning: {to} has lost this cluster's backups, so they start again")
     if is_running and (was_emptied or any(each.is_failing for each in before.items)):
-        await _run_jobs(context)
+        await _run_jobs(context, was_emptied=was_emptied)
     if known is not None and known.to != to:
         context.output.print_to_stderr(f"earlier backups remain in {known.to}: recover them with --from {known.to}")
 
@@ -229,9 +230,12 @@ async def _remove_unused_keys(context: Context, key: str) -> None:
                 await context.client.secrets.remove(name)
 
 
-async def _run_jobs(context: Context) -> None:
+async def _run_jobs(context: Context, *, was_emptied: bool) -> None:
     """Upload all volumes now, except those whose jobs stop a service."""
     for job in await context.client.services.list():
         if is_cluster_job(job.spec) and not (job.spec.task.copies and job.spec.task.copies.stop):
             with suppress(NotFound):
-                await context.client.services.update(job.id, with_forced_upload)
+                if was_emptied and not list_overrides(job.spec):  # The leader recreates the job without its history.
+                    await context.client.services.remove(job.id)
+                else:
+                    await context.client.services.update(job.id, with_forced_upload)

@@ -1,0 +1,109 @@
+"""Runs ``backup enable`` against a leader's real handlers. A stub replaces the task that tests the destination."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from swarmbus.client.client import Client
+from swarmbus.features.recovery.core.settings import find_settings, read_master_key
+from swarmbus.features.recovery.handlers import register_handlers
+from swarmbus.features.recovery.kit_file import read_kit, write_kit
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
+from swarmbus.features.recovery.workflows import enable
+from swarmbus.features.recovery.workflows.report import fetch_report
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.objects import Object, Secret
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.states import Role
+from swarmbus.operations.context import CallbackReporter, Context
+from tests.support.components.user_requests import Manager, build_account, build_state, list_objects
+from tests.support.running import run_async
+from tests.support.simulated.convergence import a_node
+from tests.unit.recovery.test_enabled_backups import KIT, Cluster
+
+ADMIN = User(name="ada", role=UserRole.ADMIN, public_key=b"a" * 32, ends_at=4e9)
+CREDENTIAL = Secret(id="s3-id", spec=SecretSpec(annotations=Annotations(name="s3-id"), data=b"id"))
+SECRETS = {"AWS_ACCESS_KEY_ID": "s3-id"}
+
+
+@pytest.fixture(autouse=True)
+def probe(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    monkeypatch.setattr(enable, "probe", stub := AsyncMock(return_value=()))
+    monkeypatch.setattr(enable, "ensure_restic_image", AsyncMock(return_value=""))
+    return stub
+
+
+class Session(Context):
+    def __init__(self, directory: Path, *objects: Object) -> None:
+        super().__init__(Client(str(directory / "unused.sock")), CallbackReporter(None))
+        self.kit, self.state = directory / "kit", build_state(build_account(ADMIN), CREDENTIAL, *objects)
+        manager, connection = Manager(self.state), self.client._connection
+        register_handlers(manager._requests)
+
+        async def send(method: Any, request: Any, *_: object, **__: object) -> Any:
+            return await manager.send(ADMIN, method, request)
+
+        connection.call = connection.create = connection.order = send
+        self.client.whoami = AsyncMock(return_value=ADMIN)
+        self.client.version = AsyncMock(return_value=SimpleNamespace(at=2e9))
+        self.client.services.list = AsyncMock(side_effect=lambda: tuple(self.state.services.values()))
+        self.list_nodes = AsyncMock(return_value=tuple(self.state.nodes.values()))
+
+    def enable(self, to: str | None = KIT.to) -> None:
+        run_async(enable.enable_backups(self, to, SECRETS if to else {}, self.kit))
+
+
+def test_failed_probe_leaves_nothing(tmp_path: Path, probe: AsyncMock) -> None:
+    session, probe.side_effect = Session(tmp_path), FailedPrecondition("access denied")
+    before = list_objects(session.state)
+    with pytest.raises(FailedPrecondition, match="access denied"):
+        session.enable()
+    assert (list_objects(session.state), session.kit.exists()) == (before, False)
+
+
+def test_kit_of_lost_cluster_is_rejected(tmp_path: Path, probe: AsyncMock) -> None:
+    session, probe.return_value = Session(tmp_path), ("lost",)
+    write_kit(session.kit, KIT)
+    for to, message in ((KIT.to, "another cluster"), ("s3://host/other", "other backups")):
+        with pytest.raises(SwarmError, match=message):
+            session.enable(to)
+    assert (read_kit(session.kit), list(session.state.secrets)) == (KIT, ["s3-id"])
+
+
+def test_lost_kit_and_lost_key_restore_each_other(tmp_path: Path) -> None:
+    session = Session(tmp_path)
+    session.enable()
+    first = read_kit(session.kit)
+    session.kit.unlink()
+    session.enable(None)
+    assert (read_kit(session.kit), first.credentials) == (first, KIT.credentials)
+    run_async(enable.disable_backups(session))
+    run_async(session.client.secrets.remove(MASTER_KEY_SECRET))
+    session.enable("s3://host/new")
+    settings = find_settings(session.state)
+    assert (settings.mode, settings.kit_digest) == (Mode.ENABLED, read_kit(session.kit).digest)
+    assert read_master_key(session.state, settings) == first.master_key
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_backups_start_again_only_if_destination_is_emptied(tmp_path: Path, probe: AsyncMock, is_emptied: bool) -> None:
+    cluster = Cluster()
+    cluster.finish_jobs()
+    cluster.record_upload()
+    session, probe.return_value = Session(tmp_path, *list_objects(cluster.state)), () if is_emptied else ("cluster",)
+    session.client.clusters.get = AsyncMock(return_value=cluster.state.cluster)
+    session.enable(None)
+    assert [each.is_copying for each in run_async(fetch_report(session)).items] == [is_emptied] * 3
+
+
+def test_old_manager_and_rehearsal_are_rejected(tmp_path: Path) -> None:
+    with pytest.raises(FailedPrecondition, match="manager old runs an earlier version"):
+        Session(tmp_path, a_node("old", role=Role.MANAGER)).enable()
+    with pytest.raises(FailedPrecondition, match="rehearsal"):
+        Session(tmp_path, *list_objects(Cluster(Mode.REHEARSAL).state)).enable()
