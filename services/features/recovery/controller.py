@@ -64,8 +64,7 @@ class StateUploadController(Controller):
     def _find_target(self) -> _Target | None:
         state = self._requests.state
         settings = find_settings(state)
-        cluster_id = None if state.cluster is None else state.cluster.id
-        if settings is not None and settings.mode is Mode.ENABLED and settings.cluster_id == cluster_id:
+        if settings is not None and settings.mode is Mode.ENABLED:
             with suppress(FailedPrecondition):  # The status reports a missing secret.
                 return _Target(settings, read_destination(state, settings), read_master_key(state, settings))
         return None

@@ -8,8 +8,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
-from swarmbus.features.recovery.core.progress import decode_progress
-from swarmbus.features.recovery.core.settings import find_settings, read_master_key
+from swarmbus.features.recovery.core.progress import PROGRESS_NAME, decode_progress
+from swarmbus.features.recovery.core.settings import find_resource, find_settings, read_master_key
 from swarmbus.features.recovery.records import (
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
@@ -45,6 +45,17 @@ def _protect_keys(view: StoreView, secret: Secret) -> None:
     )
 
 
+def _find_credentials(view: StoreView) -> dict[str, str]:
+    """Return the credentials of backups. They can delete the copies even while no job of this cluster mounts them."""
+    if (settings := find_settings(view)) is None:
+        return {}
+    is_reading = settings.mode in {Mode.RECOVERING, Mode.REHEARSAL}
+    resource = find_resource(view, PROGRESS_NAME) if is_reading else None
+    progress = None if resource is None else decode_progress(resource)
+    names = (*settings.secrets.values(), *(progress.system_secrets if progress else ()))
+    return {name.lower(): "holds credentials for backups" for name in names}
+
+
 def _list_held_images(resource: Resource) -> Iterator[RecordedImages]:
     """Keep nodes from freeing the images that a recovery restores before their services."""
     if (progress := decode_progress(resource)) is not None and progress.held_images:
@@ -53,5 +64,8 @@ def _list_held_images(resource: Resource) -> Iterator[RecordedImages]:
 
 
 PART: Final = RulesPart(
-    list_recorded_images=_list_held_images, restore_object=_pause_restored_backups, check_secret_change=_protect_keys
+    list_recorded_images=_list_held_images,
+    restore_object=_pause_restored_backups,
+    check_secret_change=_protect_keys,
+    find_system_secrets=_find_credentials,
 )

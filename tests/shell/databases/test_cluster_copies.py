@@ -127,6 +127,7 @@ def test_rehearsal_neither_creates_nor_runs_job() -> None:
     cluster.write(build_update_op(replace(cluster.state.cluster, spec=with_all_paused(cluster.state.cluster.spec))))
     before = [each.spec for each in cluster.state.services.values()]
     cluster.run(lambda context: remote_backup.apply_backups(context, database))
+    cluster.run(lambda context: remote_backup.probe_destination(context, database, None))
     assert cluster.run(lambda context: remote_backup.reveal_branch(context, database))
     with pytest.raises(FailedPrecondition, match="rehearsal"):
         cluster.run(lambda context: remote_backup.back_up_everywhere(context, database))

@@ -58,6 +58,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns the version to store for an object of a cluster backup: a service, or a type without a rule in the core."""
     check_secret_change: Callable[[StoreView, Secret], None] = lambda view, secret: None
     """Raises a SwarmError if a secret must not be rotated or removed, even by an admin."""
+    find_system_secrets: Callable[[StoreView], Mapping[str, str]] = lambda view: {}
+    """Returns the system secrets that only the feature's records name, in the form of ``SystemSecrets``."""
     is_only_own_change: Callable[[ServiceSpec, ServiceSpec], bool] = lambda old, new: False
     """Returns whether an update changes only the feature's own settings, so that it doesn't rerun a job."""
     replaces_broken_version: Callable[[StoreView, Service], bool] = lambda view, service: False

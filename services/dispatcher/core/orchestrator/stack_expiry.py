@@ -209,12 +209,13 @@ def _iter_current_and_previous_specs(view: PlannerView) -> Iterator[ServiceSpec]
             yield service.previous_spec
 
 
+def is_older_than_stack(volume: LocalVolume, record: Config) -> bool:
+    return 0.0 < volume.held.made_at < record.meta.created_at - CLOCK_SKEW_S
+
+
 def _expires_with_stack(view: PlannerView, record: Config, expiry: StackEnd, volume: LocalVolume) -> bool:
     """Return whether a volume should be removed with a stack whose services have been removed."""
-    if (
-        not expiry.includes_volume(get_volume_key(volume.held))
-        or 0.0 < volume.held.made_at < record.meta.created_at - CLOCK_SKEW_S
-    ):
+    if not expiry.includes_volume(get_volume_key(volume.held)) or is_older_than_stack(volume, record):
         return False
     return not any(
         can_mount_volume(spec.task, get_volume_key(volume.held)) for spec in _iter_current_and_previous_specs(view)

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from functools import cached_property
 
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_stack_history
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import read_reserved_ports
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_overlap, find_named_overlap
@@ -41,6 +42,8 @@ class Protection:
         self.system_secrets = find_system_secrets(
             cluster, view.services.values(), view.secrets.values(), view.volumes.values()
         )
+        for part in load_parts(RulesPart):
+            self.system_secrets = {**part.find_system_secrets(view), **self.system_secrets}
         self.services: list[Service] = []
         self._claims: list[Claims] = []
         """The claims of the protected services, of their old tasks, and during an update, of their previous specs."""

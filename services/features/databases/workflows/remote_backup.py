@@ -146,6 +146,8 @@ async def probe_destination(context: Context, database: Database, existing: Data
     """Write to a database's destination if it is new. Raises a SwarmError if the job couldn't."""
     if (remote := database.remote_backup) is None or remote == (existing and existing.remote_backup):
         return
+    if await _is_rehearsal(context):  # ``apply_backups`` warns that the database gets no job.
+        return
     if outage := _describe_destination_outage(remote.to, await context.list_nodes()):
         raise FailedPrecondition(f"cannot back up to {remote.to}: {outage}")
     destination = destinations.parse_destination(remote.to, "--backup-to")

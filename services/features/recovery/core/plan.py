@@ -46,9 +46,9 @@ from swarmbus.features.recovery.core.plan_placement import (
     list_usable_nodes,
 )
 from swarmbus.features.recovery.records import is_recovery_object
-from swarmbus.features.volume_backups.core.cluster_jobs import HOOKS, KEEP, SCHEDULE, list_overrides
-from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
-from swarmbus.features.volume_backups.spec.destinations import format_retention
+from swarmbus.features.volume_backups.core.cluster_jobs import (
+    iter_expiring_volumes,
+)
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.backup import StoredObject
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId
@@ -279,8 +279,6 @@ class _Planner:
         """Return whether to restore a service, and note the backup jobs that the user has to set up again."""
         kind = classify_system_task(service.spec)
         if is_recovery_object(service):
-            if isinstance(kind, Backup) and list_overrides(service.spec) and not self._is_rehearsal:
-                self._note_overrides(service, kind)
             return False
         if isinstance(kind, Backup) and service.id not in self._claimed:
             name = kind.volume.name
@@ -295,19 +293,6 @@ class _Planner:
                 self._note(text, suggest("for a copy in addition to the cluster's backups, run ", command))
                 return False
         return not isinstance(kind, BackupStore) and all(service.id != old.id for old, _ in self._iter_image_stores())
-
-    def _note_overrides(self, job: Service, backup: Backup) -> None:
-        copy, schedule, overrides = job.spec.task.copies, get_cron_schedule(job), list_overrides(job.spec)
-        flags: list[str] = []
-        if HOOKS in overrides and copy is not None:
-            flags += ("--stop",) if copy.stop else (f"--before={copy.before}", f"--after={copy.after}")
-        if SCHEDULE in overrides and schedule is not None:
-            flags += ("--schedule", schedule.cron, "--schedule-time-zone", schedule.time_zone)
-        if KEEP in overrides:
-            flags += ("--keep", format_retention(backup.keep))
-        command = swarmctl("volume backup", backup.volume.name, "--to", CLUSTER_DESTINATION, *flags)
-        text = f"the cluster's backups of volume {backup.volume.name} have the default settings again"
-        self._note(text, suggest("to restore yours, run ", command))
 
     def _settle(self, service: Service, now: float) -> Service:
         """Return a service with the version that was serving, and without a scheduled run to finish or to catch up on."""
@@ -463,7 +448,7 @@ class _Planner:
             users = [each for each in services if not each.spec.task.copies and can_mount_volume(each.spec.task, key)]
             if pin is None and not any(map(self._is_missing, users)):
                 continue  # No service needs the volume, or the user has discarded it since.
-            if any(each.includes_volume(key) for each in self._expiries.values()):
+            if key in iter_expiring_volumes(services, {key: volume}, _select(self._saved, Config)):
                 self._note(f"volume {key.name} starts empty, because previews are not backed up")
                 continue
             for user in (each for each in users if any(key in keys for keys in iter_slot_volumes(each))):

@@ -6,19 +6,20 @@ continues from it. It exists from just before the first restored object, and con
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
-from swarmbus.features.recovery.records import RECOVERY_KIND, Predecessor
+from swarmbus.features.recovery.records import RECOVERY_KIND, Predecessor, Settings, decode_record
 from swarmbus.features.volume_backups.core.data_items import DataItem
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.objects import Object, Resource, Service
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 PROGRESS_NAME: Final = "recovery:progress"
 
@@ -91,6 +92,8 @@ class Progress(Value, frozen=True, kw_only=True):
     """The services to verify."""
     unavailable: tuple[str, ...] = ()
     """The IDs of the services that already failed in the lost cluster."""
+    system_secrets: tuple[str, ...] = ()
+    """The names of the secrets of the lost cluster's system services. A rehearsal omits the jobs that protected them."""
     has_objects: bool = False
     """Whether the secrets and users are restored. Doing that again would bring back those that were removed since."""
     service_ids: tuple[ServiceId, ...] = ()
@@ -112,6 +115,16 @@ class Progress(Value, frozen=True, kw_only=True):
                 yield Remark(text=result.problem, remedy=result.remedy, is_failure=True)
         yield from self.remarks
         yield from self.verification.remarks if self.verification else ()
+
+
+def list_system_secrets(saved: Iterable[Object]) -> tuple[str, ...]:
+    names = set[str]()
+    for obj in saved:
+        if isinstance(obj, Service) and classify_system_task(obj.spec) is not None:
+            names.update(each.secret_name for each in obj.spec.task.container.secrets)
+        elif (settings := decode_record(obj, Settings)) is not None:
+            names.update(settings.secrets.values())
+    return tuple(sorted(names))
 
 
 def encode_progress(progress: Progress) -> ResourceSpec:

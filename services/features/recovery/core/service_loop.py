@@ -12,10 +12,9 @@ from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_new_version, next_spec_version
-from swarmbus.features.recovery.core.settings import find_settings, read_destination
+from swarmbus.features.recovery.core.settings import find_settings, plan_jobs, read_destination
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
 from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Mode
-from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
@@ -98,7 +97,10 @@ def _iter_wanted_specs(view: PlannerView, existing: Sequence[ServiceSpec]) -> It
         name = next(each for each in names if view.find_service_by_name(each) is None)
         yield replace(store, annotations=replace(store.annotations, name=name))
     if settings.mode is Mode.ENABLED:
-        yield from list_wanted_jobs(view, destination)
+        try:
+            yield from plan_jobs(view, destination)
+        except FailedPrecondition:  # The status reports the error.
+            yield from filter(is_cluster_job, existing)
 
 
 def _update_service(view: PlannerView, old: Service, spec: ServiceSpec, now: float) -> Service:

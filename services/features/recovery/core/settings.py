@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import replace
+
 from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import (
     DATA_KEY_SECRET,
@@ -11,17 +13,18 @@ from swarmbus.features.recovery.records import (
     RECOVERY_KIND,
     SETTINGS_NAME,
     STATUS_NAME,
+    Mode,
     Settings,
     Status,
     decode_record,
     derive_data_key,
     derive_key_id,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_wanted_jobs
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
-from swarmbus.kit.model.specs import FileTarget, SecretReference
+from swarmbus.kit.model.specs import FileTarget, SecretReference, ServiceSpec
 from swarmbus.kit.state.view import StoreView
 
 
@@ -30,7 +33,10 @@ def find_resource(view: StoreView, name: str) -> Resource | None:
 
 
 def find_settings(view: StoreView) -> Settings | None:
-    return decode_record(find_resource(view, SETTINGS_NAME), Settings)
+    settings = decode_record(find_resource(view, SETTINGS_NAME), Settings)
+    if settings and settings.mode is Mode.ENABLED and view.cluster and view.cluster.id != settings.cluster_id:
+        return replace(settings, mode=Mode.RESTORED)  # Version 0.4.0 restores a backup file's settings unchanged.
+    return settings
 
 
 def get_status(view: StoreView, settings: Settings) -> Status:
@@ -53,6 +59,14 @@ def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
     """Return this cluster's destination. Raises FailedPrecondition if a secret is missing, or a key was replaced."""
     read_master_key(view, settings)
     return build_destination(settings, view.find_secret_by_name)
+
+
+def plan_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceSpec]:
+    """Return the cluster jobs. Raises FailedPrecondition after a bug, which would otherwise stop every leader."""
+    try:
+        return list_wanted_jobs(view, destination)
+    except Exception as error:  # Viewers read the message, so it has only the type.
+        raise FailedPrecondition(f"an internal error ({type(error).__name__}) prevents changes to the jobs") from error
 
 
 def build_destination(

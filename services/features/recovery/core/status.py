@@ -15,6 +15,7 @@ from swarmbus.features.recovery.core.gaps import build_gap, list_gaps
 from swarmbus.features.recovery.core.settings import (
     find_settings,
     get_status,
+    plan_jobs,
     read_destination,
     read_master_key,
     read_secret_text,
@@ -114,10 +115,16 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
             state, problem=f"the backup of the cluster's state is overdue: {last}", remedy=_CHECK_DESTINATION
         )
     try:
-        read_destination(view, settings)
+        destination = read_destination(view, settings)
     except FailedPrecondition as error:
         remedy = suggest("run ", _ENABLE_AGAIN, " with your recovery kit")
         state = replace(state, problem=f"cannot back up the cluster's state: {error}", remedy=remedy)
+    else:
+        try:
+            plan_jobs(view, destination)
+        except FailedPrecondition as error:
+            remedy = suggest("report this bug with the output of ", swarmctl("support-bundle"))
+            state = replace(state, problem=f"cannot back up new data: {error}", remedy=remedy, is_unreachable=False)
     if status.pruning.error and not images.problem:
         problem = f"the daily check of the backed-up images failed: {status.pruning.error}"
         images = replace(

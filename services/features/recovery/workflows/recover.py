@@ -30,6 +30,7 @@ from swarmbus.features.recovery.core.progress import (
     check_same_recovery,
     decode_progress,
     encode_progress,
+    list_system_secrets,
 )
 from swarmbus.features.recovery.records import (
     SETTINGS_NAME,
@@ -193,6 +194,7 @@ class _Recovery:
                 predecessors=(Predecessor(cluster_id=cluster.id, until=until), *self._saved_settings.predecessors),
                 state_at=self._state.at,
                 state_warnings=tuple(dict.fromkeys((*self._state.warnings, *newest.warnings))),
+                system_secrets=list_system_secrets(self._state.objects),
                 held_images=tuple(each.name for each in self._state.images),
                 unavailable=tuple(sorted(self._state.unavailable)),
             )

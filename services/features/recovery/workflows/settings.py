@@ -71,6 +71,12 @@ async def fetch_credentials(context: Context, secrets: Mapping[str, str]) -> dic
 
 
 async def store_keys(context: Context, master_key: str) -> None:
+    """Store both keys. Raises InvalidArgument if a service uses another secret that has the name of one."""
+    for secret in await context.client.secrets.list():
+        # Version 0.4.0 lets an operator create and mount these names, and a rotation would deliver the key to them.
+        is_key = secret.name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET} and secret.superseded_by is None
+        if is_key and LEGACY_SYSTEM_LABEL not in secret.spec.annotations.labels:
+            await context.client.secrets.remove(secret.id)
     await store_secrets(context, {MASTER_KEY_SECRET: master_key, DATA_KEY_SECRET: derive_data_key(master_key)})
 
 

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
+from swarmbus.dispatcher.core.orchestrator.stack_expiry import is_older_than_stack
 from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
@@ -33,6 +34,7 @@ from swarmbus.features.volume_backups.spec.options import NIGHTLY, build_backup_
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.objects import Config, LocalVolume, Service
+from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -45,7 +47,13 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy
-from swarmbus.kit.model.storage.local_volumes import BACKGROUND_COPY_LABEL, NODE_ENGINE_NAME, VolumeKey, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import (
+    BACKGROUND_COPY_LABEL,
+    NODE_ENGINE_NAME,
+    VolumeKey,
+    can_mount_volume,
+    get_volume_key,
+)
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
@@ -176,9 +184,22 @@ def list_plain_volumes(
     excluded.update(
         key for part in load_parts(ClusterBackupsPart) for key in part.list_claimed_volumes(services, pinned)
     )
-    for expiry in filter(None, map(parse_expiry_record, configs)):
-        excluded.update(filter(expiry.includes_volume, pinned))
+    excluded.update(iter_expiring_volumes(services, pinned, configs))
     return {key: pinned[key] for key in sorted(pinned.keys() - excluded)}
+
+
+def iter_expiring_volumes(
+    services: Sequence[Service], volumes: Mapping[VolumeKey, LocalVolume], configs: Iterable[Config]
+) -> Iterator[VolumeKey]:
+    """Yield the volumes that an expiry deletes. A record, which an operator can write, can also list lasting ones."""
+    for record in configs:
+        if (expiry := parse_expiry_record(record)) is None:
+            continue
+        for key in filter(expiry.includes_volume, volumes):
+            users = (x for x in services if not x.spec.task.copies and can_mount_volume(x.spec.task, key))
+            is_shared = not all(expiry.includes(x.spec.annotations.labels) or belongs_to_command(x) for x in users)
+            if not (is_shared or is_older_than_stack(volumes[key], record)):
+                yield key
 
 
 def name_cluster_repository(key: VolumeKey) -> str:

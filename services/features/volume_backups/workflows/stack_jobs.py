@@ -12,6 +12,7 @@ from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows import jobs
 from swarmbus.features.volume_backups.workflows.settings import describe_unspecified_settings, get_job_settings
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.operations.context import Context
 
@@ -40,6 +41,9 @@ def _decode_backups(encoded: bytes) -> list[tuple[VolumeKey, BackupOptions]]:
 
 async def apply_steps(context: Context, encoded: bytes) -> None:
     """Create or update the backup jobs for a stack's volumes."""
+    if is_paused(await context.client.clusters.get(), Activity.BACKUPS):
+        context.output.print_to_stderr("warning: x-backup is not applied, because backups are paused in this rehearsal")
+        return
     for key, options in _decode_backups(encoded):
         job = await jobs.create_or_update_backup_job(context, key, options)
         settings = get_job_settings(job.spec)
