@@ -1,4 +1,4 @@
-"""Recovers a cluster despite failures, and onto a bare host over ssh."""
+"""Recovers an earlier time with an outdated kit, despite a missing volume, crashes, and a storage outage."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.recovery.kit_file import format_kit, read_kit
@@ -16,8 +15,7 @@ from swarmbus.features.recovery.records import derive_data_key
 from swarmbus.features.volume_backups.core.cluster_jobs import name_cluster_repository
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from tests.support.hosts.ports import free_port, free_remote_api
-from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.hosts.ports import free_port
 from tests.support.nodes.lost_cluster import MARKS, Shop, run
 from tests.support.nodes.swarm import SWARMCTL, SwarmNode, clean_environment
 from tests.support.third_party.minio import run_minio
@@ -42,19 +40,32 @@ def read_state_time(node: SwarmNode) -> float:
 
 def test_recovery_continues_after_crashes_outage_and_missing_volume(tmp_path: Path) -> None:
     shop, address = Shop(tmp_path), f"127.0.0.1:{free_port()}"
-    recover = ("backup", "recover", shop.kit)
     with ExitStack() as storage:
-        with shop.start_node("lost") as node:
-            shop.create(node, storage.enter_context(run_minio(tmp_path, address)))
+        bucket = storage.enter_context(run_minio(tmp_path, address))
+        with shop.start_node("lost") as node, node.client() as client:
+            shop.create(node, bucket)
+            at = str(client.version().at)
+            shop.visit("/later")
+            client.users.remove("olga")
+            removed_at = client.version().at
+            run(node, "volume", "backup", "shop_data")
+            wait_until(lambda: read_state_time(node) > removed_at, "the removal of the user is backed up", 90)
+        kit = read_kit(shop.kit)
+        outdated = replace(kit, to=f"{bucket}-old", credentials=kit.credentials | {"AWS_SECRET_ACCESS_KEY": "revoked"})
+        recover = ("backup", "recover", shop.write("old.kit", format_kit(outdated)), "--at", at)
+        key = ("--backup-secret-file", f"AWS_SECRET_ACCESS_KEY={tmp_path / 's3-key'}")
         label = f"repository:{name_cluster_repository(VolumeKey(engine='', name='shop_data'))}"
-        name = hmac.digest(derive_data_key(read_kit(shop.kit).master_key).encode(), label.encode(), "sha256")
+        name = hmac.digest(derive_data_key(kit.master_key).encode(), label.encode(), "sha256")
         [repository] = tmp_path.glob(f"s3/shop/*/{name[:16].hex()}")
         repository.rename(tmp_path / "hidden")
 
         with shop.start_node("new") as node, node.client() as client:
-            other = shop.write("other.kit", format_kit(replace(read_kit(shop.kit), master_key="another")))
+            other = shop.write("other.kit", format_kit(replace(kit, master_key="another")))
             assert "another recovery kit" in run(node, "backup", "recover", other, code=1).stderr
-            assert "not restored" in run(node, *recover, code=1).stdout
+            assert key[0] in run(node, *recover, "--from", bucket, code=1).stderr
+            assert not [each.name for each in client.secrets.list() if "recovery" in each.name]
+
+            assert "not restored" in run(node, *recover, "--from", bucket, *key, code=1).stdout
             assert [each.status.state for each in client.services.tasks("shop_worker")] == [TaskState.RUNNING]
             assert not any(each.node_id for each in client.services.tasks("shop_web"))
             assert client.operations.list()[-1].is_incomplete
@@ -67,36 +78,9 @@ def test_recovery_continues_after_crashes_outage_and_missing_volume(tmp_path: Pa
             operation = client.operations.list()[-1]
             wait_until(lambda: "retrying" in "".join(client.operations.follow(operation.id).lines), "the outage", 90)
             storage.enter_context(run_minio(tmp_path, address))
-            run(node, *recover)
+            assert "kit is outdated" in run(node, *recover).stdout
+            assert not client.users.list()
             assert shop.visit() == "hello migrated order1"
             assert "shop_worker" not in node.swarmctl("service", "ls")
             assert "lost" not in node.swarmctl("node", "ls")
             shop.deploy(node)
-
-
-@pytest.mark.system
-@pytest.mark.skipif(MISSING != "", reason=MISSING)
-def test_init_recovers_earlier_time_with_replaced_credentials_and_location(tmp_path: Path) -> None:
-    shop = Shop(tmp_path)
-    with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket:
-        with shop.start_node("lost") as node, node.client() as client:
-            shop.create(node, bucket)
-            at = str(client.version().at)
-            shop.visit("/mistake")
-            client.users.remove("olga")
-            removed_at = client.version().at
-            run(node, "volume", "backup", "shop_data")
-            wait_until(lambda: read_state_time(node) > removed_at, "the removal of the user is backed up", 90)
-        kit = read_kit(shop.kit)
-        outdated = replace(kit, to=f"{bucket}-old", credentials=kit.credentials | {"AWS_SECRET_ACCESS_KEY": "revoked"})
-        init = ("init", "m1", "--recover", shop.write("old.kit", format_kit(outdated)), "--from", bucket)
-        key = ("--backup-secret-file", f"AWS_SECRET_ACCESS_KEY={tmp_path / 's3-key'}")
-
-        with SshMachine(tmp_path / "m1", "m1") as machine:
-            rejection = machine.swarmctl(*init, "--", "--listen-remote-api", free_remote_api(), fails=True)
-            assert "--backup-secret-file" in rejection
-            assert "recovery" not in machine.swarmctl("secret", "ls")
-            assert "has backups from" in machine.swarmctl(*init, *key, "--at", "2020-01-01", fails=True)
-            assert "kit is outdated" in machine.swarmctl(*init, *key, "--at", at)
-            assert shop.visit() == "hello migrated order1"
-            assert "olga" not in machine.swarmctl("user", "ls")

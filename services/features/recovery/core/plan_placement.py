@@ -132,7 +132,8 @@ def _check_drivers(services: Sequence[Service], nodes: Sequence[Node]) -> None:
     for service in services:
         task, failure = service.spec.task, f"cannot recover service {service.name}, because no node has"
         if not any(has_driver(node, task.driver) for node in nodes):
-            raise FailedPrecondition(f"{failure} the {task.driver} driver: install it on this host, or add such a node")
+            how = "with `swarmctl init --engine`" if task.driver == "docker" else "on this host"
+            raise FailedPrecondition(f"{failure} the {task.driver} driver: install it {how}, or add such a node")
         if not any(can_run_task(node, task) for node in nodes):
             wanted = " or ".join(sorted({each.architecture or each.os for each in task.placement.platforms}))
             raise FailedPrecondition(
