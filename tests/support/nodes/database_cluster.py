@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from swarmbus.agent.drivers.isolation import sandbox
+from swarmbus.features.recovery.core.store_service import is_store_service
 from swarmbus.kit.model.specs import Replicated
 from tests.support.hosts import netns, overlay_hosts
 from tests.support.hosts.engine_hosts import EngineHosts
@@ -121,7 +122,7 @@ class DatabaseCluster:
             scaled_down = {
                 client.services.scale(each.id, 0).id
                 for each in client.services.list()
-                if isinstance(each.spec.mode, Replicated)
+                if isinstance(each.spec.mode, Replicated) and not is_store_service(each.spec)  # The leader restarts it.
             }
 
             def have_tasks_exited() -> bool:
