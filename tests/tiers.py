@@ -113,6 +113,7 @@ LONG_TESTS = {
     "process/databases/test_stack_databases.py": "process/databases/test_stack_database_changes.py",
     "process/permissions/test_shared_cluster_guide.py": "process/permissions/test_stack_scoped_permissions.py",
     "process/provisioning/test_installation_repair.py::test_upgraded_": "process/provisioning/test_python_copy.py",
+    "process/recovery/test_total_loss_remedies.py": "unit/databases/test_total_loss.py",
     "process/recovery/test_enable_command.py": "unit/recovery/test_enabled_backups.py",
     "process/recovery/test_cluster_volumes.py": "unit/volume_backups/test_cluster_jobs.py",
     "process/recovery/test_recovery_failures.py": "process/recovery/test_recovery_kit.py",

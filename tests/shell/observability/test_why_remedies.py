@@ -218,9 +218,10 @@ def test_every_command_in_remedies_is_accepted_by_parser() -> None:
     }
     commands = list(list_commands_in_source())
     assert len(commands) > 80
+    choices = {("--role", "1"): "operator", ("--resume", "1"): "backups"}
     for command in commands:
         length = 2 if tuple(command[:2]) in parsers else 1
         parser, tail = parsers[tuple(command[:length])]
-        arguments = ["operator" if (flag, x) == ("--role", "1") else x for flag, x in pairwise(command[length - 1 :])]
+        arguments = [choices.get((flag, x), x) for flag, x in pairwise(command[length - 1 :])]
         _, others = parser.parse_known_args(arguments)
         assert not others or (tail is TrailingArgumentsMode.ARGUMENTS and not others[0].startswith("-")), command

@@ -223,8 +223,8 @@ async def report_cluster_copy(context: Context, database: Database) -> None:
     """Print how to restore a database that is about to be removed, if the cluster's destination has it."""
     job = await _find_job(context, database, is_cluster=True)
     if job is not None and job.job_status is not None and job.job_status.saved:
-        target = ("--as", database.name, *(("--stack", database.stack) if database.stack else ()))
-        command = swarmctl("db restore", database.name, "--from", records.CLUSTER_DESTINATION, *target)
+        name, stack = database.name, ("--stack", database.stack) if database.stack else ()
+        command = swarmctl("db restore", name, "--from", records.CLUSTER_DESTINATION, "--as", name, *stack)
         context.output.print_to_stderr(f"the cluster's copy of {database.name} is not deleted: {command} restores it")
 
 
