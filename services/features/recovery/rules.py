@@ -63,7 +63,12 @@ def _list_held_images(resource: Resource) -> Iterator[RecordedImages]:
         yield RecordedImages(is_active=True, has_worked=False, started_at=0.0, images=images, is_rolled_back=False)
 
 
+def _is_recovering(view: StoreView) -> bool:
+    return (settings := find_settings(view)) is not None and settings.mode is Mode.RECOVERING
+
+
 PART: Final = RulesPart(
+    is_restoring=_is_recovering,
     list_recorded_images=_list_held_images,
     restore_object=_pause_restored_backups,
     check_secret_change=_protect_keys,

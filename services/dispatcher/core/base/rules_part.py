@@ -56,6 +56,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether a superseded version is still needed. It is called again after a resource changes."""
     restore_object: Callable[[Object, float], Object] = lambda obj, now: obj
     """Returns the version to store for an object of a cluster backup: a service, or a type without a rule in the core."""
+    is_restoring: Callable[[StoreView], bool] = lambda view: False
+    """Returns whether services are still to be restored, so that a stack without any must retain its history."""
     check_secret_change: Callable[[StoreView, Secret], None] = lambda view, secret: None
     """Raises a SwarmError if a secret must not be rotated or removed, even by an admin."""
     find_system_secrets: Callable[[StoreView], Mapping[str, str]] = lambda view: {}

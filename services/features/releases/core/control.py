@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.releases.core import rollback_targets
@@ -66,6 +67,7 @@ from swarmbus.kit.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Object, Resource, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
@@ -460,6 +462,8 @@ def find_verified(state: StoreState, record: ReleaseRecord) -> set[str]:
 
 def remove_unused_records(state: StoreState, now: float) -> tuple[tuple[Op, ...], bool]:
     """Return the writes that remove the history of removed stacks, and whether more remains to be removed later."""
+    if any(part.is_restoring(state) for part in load_parts(RulesPart)):
+        return (), False
     by_stack: dict[str, list[Resource]] = defaultdict(list)
     for resource in state.resources.values():
         if resource.spec.kind == RELEASE_KIND:
