@@ -21,12 +21,13 @@ from swarmbus.features.volume_backups.records import SAVE
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage
 from swarmbus.kit.model import specs
-from swarmbus.kit.model.objects import AcmeAccount, Config, Extension, LocalVolume, Resource, Secret, Service
+from swarmbus.kit.model.objects import AcmeAccount, Config, Extension, LocalVolume, Resource, Secret, Service, Volume
 from swarmbus.kit.model.paused_activities import Activity, with_resumed
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource, is_user_resource
 from swarmbus.kit.model.states import DependencyCondition, MountType, PublishMode, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, build_local_volume_id
+from swarmbus.kit.model.storage.volumes import VolumeSpec
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, StackEnd, expiry_label_value, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.images.push import build_image_store_spec
@@ -52,11 +53,13 @@ class Recovered(NewCluster):
             assert not result.ops or self.write(*result.ops).conflict is None
         self.advance_time(5)
 
-    def recover(self, saved, *, newest=(), is_rehearsal=False, restore_data=lambda: None):
+    def recover(self, saved, *, newest=(), is_rehearsal=False, restore_data=lambda: None, **options):
         """Run all stages, with a leader change before the services."""
 
         def plan():
-            return plan_recovery(saved, newest, save(self), claimed=(), is_rehearsal=is_rehearsal, now=self.now)
+            return plan_recovery(
+                saved, newest, save(self), claimed=(), is_rehearsal=is_rehearsal, now=self.now, **options
+            )
 
         self.store(plan().foundation)
         restore_data()
@@ -158,6 +161,8 @@ def test_recovery_reports_second_service_on_same_host_port_as_failure():
     new = Recovered().recover(save(old))
     assert new.result.started == {"id-aa"}
     assert ["bb is not started" in each.text for each in new.result.notes if each.is_failure] == [True]
+    new.update_service("bb", a_service_spec("bb", endpoint=a_port(publish_mode=PublishMode.HOST, published_port=81)))
+    assert (new.recover(save(old)).result.started, "bb" in new.report) == ({"id-aa", "id-bb"}, False)
 
 
 def test_recovery_does_not_start_service_that_constraint_had_stopped():
@@ -249,6 +254,24 @@ def test_recovered_service_waits_for_volume_that_is_not_restored():
     assert (len(new.running("db")), new.result.obsolete_nodes, new.report) == (1, (node,), "")
 
 
+def test_recovered_service_waits_for_copied_volume_that_state_lacks():
+    saved = [each for each in save(a_database()[0]) if not isinstance(each, LocalVolume)]
+    assert "volume data starts empty" in Recovered().recover(saved).report
+    new = Recovered().recover(saved, copied={DATA})
+    assert (new.nodes_of(), [each.is_failure for each in new.result.notes]) == (set(), [True])
+    new.recover(saved, copied={DATA}, restore_data=new.restore_volume)
+    assert (len(new.running("db")), list(new.state.nodes), new.report) == (1, ["manager"], "")
+
+
+def test_recovery_reports_that_autolock_is_disabled():
+    *saved, cluster = save(a_cluster())
+    saved.append(replace(cluster, spec=replace(cluster.spec, auto_lock_managers=True)))
+    new = Recovered().recover(saved)
+    assert "swarmctl cluster update --autolock" in new.report
+    new.write(build_update_op(replace(new.state.cluster, spec=saved[-1].spec)))
+    assert "autolock" not in new.recover(saved).report
+
+
 def test_recovered_service_does_not_create_lost_host_directory():
     mount = specs.Mount(source="/srv/uploads", target="/uploads", create_mountpoint=True)
     new = Recovered().recover(save(a_cluster(a_service_spec(replicas=2, task=a_task({"mounts": (mount,)})))))
@@ -302,6 +325,7 @@ def test_recovery_removes_preview_that_expired_since_loss():
     new = Recovered().recover(save(old))
     assert new.result.started == set(new.state.services) == set()
     assert network.id not in new.state.networks
+    assert "stack pr has expired" in new.report
 
 
 def a_backup_job(*destination):
@@ -335,6 +359,33 @@ def test_rehearsal_starts_only_sites_and_has_no_issues():
     new.resume(Activity.SCHEDULES)
     new.advance_time(61)
     assert new.tasks("mail")
+
+
+@pytest.mark.parametrize(
+    "mount",
+    [
+        a_volume("disk", volume_driver="rexray/ebs", read_only=True),
+        a_volume("share", volume_driver_options={"type": "nfs"}),
+        specs.Mount(type=MountType.CLUSTER, source="csi", target="/data"),
+    ],
+)
+def test_rehearsal_starts_no_user_of_external_storage(mount):
+    task, schedule = a_task({"mounts": (mount,)}), specs.CronSchedule(cron="* * * * *")
+    on_new_node = replace(task, placement=specs.Placement(constraints=("node.id==manager",)))
+    old = a_cluster(
+        a_service_spec(task=task, endpoint=a_port()),
+        a_service_spec("unplaced", task=on_new_node, endpoint=a_port(published_port=81)),
+        a_service_spec("purge", task=task, mode=specs.ReplicatedJob(schedule=schedule)),
+    )
+    volume = Volume(
+        id="csi", spec=VolumeSpec(annotations=specs.Annotations(name="csi"), driver=specs.DriverConfig(name="csi"))
+    )
+    new = Recovered().recover([volume, *save(old)], is_rehearsal=True)
+    new.resume(Activity.SCHEDULES)
+    new.advance_time(61)
+    assert not any(each.node_id for each in new.state.tasks.values())
+    assert new.report.count("it would use the original data") == 3
+    assert "cluster volume csi has the original data" in new.report
 
 
 def test_rehearsal_has_acme_account_but_orders_nothing_until_resumed():

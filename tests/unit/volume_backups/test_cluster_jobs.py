@@ -209,14 +209,14 @@ def list_snapshots(*times, branch="a"):
     return tuple(Snapshot(f"{at:x<64}", datetime.fromtimestamp(at, UTC).isoformat(), tags=next(tags)) for at in times)
 
 
-def select(newest, until=1000):
+def select(newest, until=1000, pinned=None):
     """Select from a cluster with this listing, whose predecessor continued to write after the time 25."""
     sources = (RecoverySource(destination=DESTINATION), RecoverySource(destination=DESTINATION, until=25.0))
 
     async def read(source, _repository):
         return Listing(snapshots=list_snapshots(10, 20, 30)) if source.until else newest
 
-    return asyncio.run(select_item(read, sources, DATA, None, SnapshotSelector(until=until)))
+    return asyncio.run(select_item(read, sources, DATA, pinned, SnapshotSelector(until=until)))
 
 
 def test_recovery_uses_predecessor_only_up_to_its_time():
@@ -224,6 +224,15 @@ def test_recovery_uses_predecessor_only_up_to_its_time():
     assert [select(listing, until).as_of for until in (60, 45, 35, 15)] == [50, 40, 20, 10]
     assert select(Listing(failure=ListingFailure.NO_REPOSITORY)).as_of == 20
     assert select(listing, 5).problem.kind is ProblemKind.NO_COPY
+
+
+def test_recovery_warns_of_copy_that_is_older_than_its_volume():
+    pinned = pinned_volume(a_database()[0])
+    pinned, listing = (
+        replace(pinned, held=replace(pinned.held, made_at=45.0)),
+        Listing(snapshots=list_snapshots(40, 50)),
+    )
+    assert ["before it was recreated" in select(listing, until, pinned).details for until in (46, 60)] == [True, False]
 
 
 def test_recovery_never_skips_unreadable_source():

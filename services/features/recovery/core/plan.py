@@ -24,6 +24,7 @@ from swarmbus.dispatcher.core.control.adapted_services import (
     list_host_ports,
 )
 from swarmbus.dispatcher.core.control.backup import split_into_batches
+from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE, build_unknown_node
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.tasks.lifecycle import is_job
@@ -77,12 +78,16 @@ from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import (
+    HeldVolume,
+    VolumeKey,
+    build_local_volume_id,
     can_mount_volume,
     get_requested_pinning,
     get_volume_key,
 )
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
 from swarmbus.kit.model.workloads.system_tasks import (
     ImageStore,
@@ -130,12 +135,16 @@ def plan_recovery(
     claimed: Collection[str],
     is_rehearsal: bool,
     now: float,
+    copied: Collection[VolumeKey] = (),
 ) -> RecoveryPlan:
     """Plan a recovery. Plan again after the data is restored, because services follow their volumes.
 
     ``saved`` is the selected state, ``newest`` supplies the users, and ``current`` is a backup of this cluster.
-    ``claimed`` has the IDs of the services that are restored together with their data.
+    ``claimed`` has the IDs of the services that are restored together with their data. ``copied`` has the volumes that
+    the recovery restores, which may have been pinned only after the state was saved.
     """
+    late = sorted(set(copied) - _list_pins(saved).keys())
+    saved = [*saved, *(_build_unlocated_pin(key, now) for key in late)]
     return _Planner(saved, current, claimed, is_rehearsal=is_rehearsal).build_plan(newest, now)
 
 
@@ -160,11 +169,12 @@ class _Planner:
         self._is_rehearsal = is_rehearsal
         self._existing = {(type(each), each.id) for each in current}
         self._names = {(type(each), name): each for each in current if (name := get_unique_name(each))}
-        self._pins = {get_volume_key(each.held): each for each in _select(current, LocalVolume) if each.kept}
+        self._pins = _list_pins(current)
         self._files: dict[str, Secret | Config] = {each.id: each for each in saved if isinstance(each, Secret | Config)}
         self._expiries = {each.id: end for each in _select(saved, Config) if (end := parse_expiry_record(each))}
-        volumes = [(get_volume_key(each.held), each.kept) for each in _select(saved, LocalVolume)]
-        self._unpinned = {key for key, _ in volumes} - {key for key, is_pinned in volumes if is_pinned}
+        self._saved_pins = _list_pins(saved)
+        self._released = {x.id for x in _select(current, Service) if HELD not in x.spec.task.placement.constraints}
+        """The stored services that no hold stops, possibly because the user has removed it."""
         self._lost = _select(saved, Node)
         self._nodes, self._notes = inherit_labels(_select(saved, Service), self._lost, list_usable_nodes(current))
         self._tasks: dict[ServiceId, list[Task]] = {}
@@ -189,6 +199,15 @@ class _Planner:
                     f"{activity} are paused in a rehearsal",
                     suggest("to resume them, run ", format_resume_command(activity)),
                 )
+            for volume in _select(self._saved, Volume):
+                self._note(
+                    f"cluster volume {volume.name} has the original data, and removing it here deletes that data"
+                )
+        if cluster.spec.auto_lock_managers and not _select(self._current, Cluster)[0].spec.auto_lock_managers:
+            self._note(
+                "autolock was enabled in the lost cluster, but is disabled in this one",
+                suggest("run ", swarmctl("cluster update --autolock"), ", and save the new unlock key"),
+            )
         originals = {
             each.id: self._settle(each, now) for each in _select(self._saved, Service) if self._is_wanted(each)
         }
@@ -208,6 +227,7 @@ class _Planner:
         ]
         expired = [each for each in self._expiries.values() if each.at <= now]
         self._idle.update(each.id for each in own for end in expired if end.includes(each.spec.annotations.labels))
+        self._notes += (Note(text=f"stack {each.stack} has expired, and is removed") for each in expired)
         self._find_waiting_dependents(own, records)
         first = [*self._iter_foundation(cluster), *(group for each, group in groups if _is_image_store(each))]
         users = [each for each in _select(newest, Extension) if each.name == USER_KIND and not self._is_saved(each)]
@@ -346,7 +366,7 @@ class _Planner:
         )
         self._notes += notes
         if not (is_claimed or is_system_service(service.spec)):
-            for key in sorted(next(iter_slot_volumes(service), set()) & self._unpinned):
+            for key in sorted(next(iter_slot_volumes(service), set()) - self._saved_pins.keys()):
                 self._note(f"volume {key.name} starts empty, because only pinned volumes are backed up")
         for mount in filter(_is_data_directory, service.spec.task.container.mounts):
             text = f"service {service.name} needs the host path {mount.source}, which is not in the backups"
@@ -361,14 +381,16 @@ class _Planner:
         result = {each.id: each for each in services}
         exclusive: list[Service] = []
         for service in (each for each in services if each.id not in self._claimed and not is_turned_off(each.spec)):
-            if is_unfinished(service, self._tasks.get(service.id, ()), is_one_shot=service.name.lower() in one_shot):
+            tasks = self._tasks.get(service.id, ())
+            has_work = get_cron_schedule(service) is not None or is_unfinished(service, tasks, is_one_shot=True)
+            if is_unfinished(service, tasks, is_one_shot=service.name.lower() in one_shot):
                 result[service.id], command = hold_service(service)
                 text = f"job {service.name} had not completed before the loss, and is not run again"
                 self._note(text, suggest("to run it, deploy it again or run ", command))
-            elif self._is_rehearsal and self._is_running(service) and (volume := find_external_volume(service.spec)):
+            elif self._is_rehearsal and has_work and (volume := find_external_volume(service.spec)):
                 result[service.id], note = stop_service(service, f"it would use the original data in {volume}")
                 self._notes.append(note)
-            elif service.id in workers and is_unfinished(service, self._tasks.get(service.id, ()), is_one_shot=True):
+            elif service.id in workers and has_work:
                 result[service.id], note = stop_service(service, "it is a worker")
                 self._notes.append(note)
             elif self._is_running(service) and (obstacle := self._find_obstacle(service, exclusive)):
@@ -382,6 +404,8 @@ class _Planner:
 
     def _find_obstacle(self, service: Service, exclusive: Sequence[Service]) -> str:
         """Return the reason that no node can run a service. ``exclusive`` has the earlier services with host ports or databases."""
+        if service.id in self._released:
+            return ""
         task = service.spec.task
         nodes = filter_nodes(self._nodes, task.placement.constraints)
         offered = {each.kind for node in nodes for each in node.description.resources.generic}
@@ -440,8 +464,7 @@ class _Planner:
     def _iter_lost_volumes(self, services: Sequence[Service]) -> Iterator[_Group]:
         """Yield the pins of the volumes that services mount and that aren't restored, each with its lost node."""
         members = {each.id for each in _select(self._current, Node) if each.backed_up_at is None}
-        for volume in (each for each in _select(self._saved, LocalVolume) if each.kept):
-            key = get_volume_key(volume.held)
+        for key, volume in self._saved_pins.items():
             pin = self._pins.get(key)
             if pin is not None and pin.node_id in members:
                 continue
@@ -455,7 +478,8 @@ class _Planner:
                 self._idle.add(user.id)
                 text = f"service {user.name} waits for its volume {key.name}, which is not restored"
                 self._note(text, suggest("for your options, run ", swarmctl("why", user.name)), is_failure=True)
-            yield (volume, *(each for each in self._lost if each.id == volume.node_id))
+            nodes = (*self._lost, build_unknown_node(volume.held.made_at))
+            yield (volume, *(each for each in nodes if each.id == volume.node_id))
 
     def _find_waiting_dependents(self, services: Sequence[Service], records: dict[ServiceId, list[Resource]]) -> None:
         """Add to the idle services those whose version never ran, and so still waits for an idle one."""
@@ -472,6 +496,15 @@ class _Planner:
 
 def _select(objects: Iterable[Object], kind: type[_ObjectT]) -> list[_ObjectT]:
     return [each for each in objects if isinstance(each, kind)]
+
+
+def _list_pins(objects: Iterable[Object]) -> dict[VolumeKey, LocalVolume]:
+    return {get_volume_key(each.held): each for each in _select(objects, LocalVolume) if each.kept}
+
+
+def _build_unlocated_pin(key: VolumeKey, now: float) -> LocalVolume:
+    held = HeldVolume(name=key.name, engine=key.engine, made_at=now)
+    return LocalVolume(id=build_local_volume_id(UNKNOWN_NODE, key), node_id=UNKNOWN_NODE, held=held, kept=True)
 
 
 def _is_image_store(obj: Object) -> bool:

@@ -63,11 +63,14 @@ def stop_service(service: Service, reason: str) -> tuple[Service, Note]:
 
 
 def find_external_volume(spec: ServiceSpec) -> str:
-    """Return a mounted volume that is stored outside the nodes, where the original cluster may be using it."""
+    """Return a mounted volume that is stored outside the nodes, where the original cluster may be using it.
+
+    A read-only mount counts too, because a driver can detach a disk from the original host to attach it here.
+    """
     for mount in spec.task.container.mounts:
         is_remote = not is_stored_on_node(mount.volume_driver, mount.volume_driver_options)
         is_remote = is_remote and mount.volume_driver_options.get("type") not in {"tmpfs", "ramfs"}
-        if mount.type is MountType.CLUSTER or (is_remote and not mount.read_only):
+        if mount.type is MountType.CLUSTER or is_remote:
             return mount.source or mount.target
     return ""
 

@@ -50,7 +50,7 @@ from swarmbus.features.recovery.workflows.state_store import (
     load_state,
     restore_images,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import DataItem, RecoverySource
 from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmError
@@ -272,6 +272,7 @@ class _Recovery:
             self._objects,
             self._newest,
             current.objects,
+            copied={key for x in self._progress.items if x.item.kind == VOLUME_KIND for key in x.item.volumes},
             claimed={service_id for each in self._progress.items for service_id in each.item.service_ids},
             is_rehearsal=self._request.is_rehearsal,
             now=await fetch_cluster_time(self._context),

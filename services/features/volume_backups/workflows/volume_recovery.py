@@ -138,6 +138,9 @@ async def select_item(
         return replace(item, problem=ItemProblem(kind=ProblemKind.NO_COPY, text=text, remedy=remedy))
     *others, head = (each.head for each in list_open_branches(found.listing.snapshots, found.selection.until))
     warnings = [f"a snapshot of {key.name} is unreadable, and may be newer"] if found.listing.is_partial else []
+    if pinned is not None and head.created_at < pinned.held.made_at:
+        since = format_timestamp(pinned.held.made_at)
+        warnings.append(f"{key.name} has its data from before it was recreated, moved, or restored at {since}")
     for other in others:
         at = other.id[:TOKEN_LENGTH]
         command = swarmctl("volume restore", ref, "--from", CLUSTER_DESTINATION, "--at", at, "--as", f"{key.name}-{at}")
