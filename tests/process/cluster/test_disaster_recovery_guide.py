@@ -24,6 +24,7 @@ from tests.process.orchestration.test_safe_mode import create_harmful_service, w
 from tests.support.nodes.planted_bugs import BUG_LABEL, copy_with_bugs
 from tests.support.nodes.recovery_guide import (
     COMMAND_S,
+    KIT_SECTION,
     POSTGRES_BIN,
     Admin,
     Database,
@@ -56,17 +57,18 @@ UNLOCK_KEY = "Recover a lost unlock key"
 LEAK = "Respond to a leaked token or key"
 
 # The sections that each test follows, with their numbers of command blocks.
+DIAGNOSIS = "Diagnose a partial failure"
 VOLUME_SECTIONS = {LOST_VOLUME: 5}
 IDENTITY_SECTIONS = {DUPLICATE: 1}
 RAFT_SECTIONS = {FAILED_NODE: 1, STALE_MANAGER: 0, CORRUPT_STORE: 1, LOST_QUORUM: 3}
 CLUSTER_SECTIONS = {LOST_MANAGERS: 3}
 SINGLE_HOST_SECTIONS = {LOST_STORE: 1}
-REPAIR_SECTIONS = {INTRODUCTION: 0, SAFE_MODE: 3, MISSING_DIRECTORY: 0, UNLOCK_KEY: 0, LEAK: 0}
+REPAIR_SECTIONS = {DIAGNOSIS: 0, SAFE_MODE: 3, MISSING_DIRECTORY: 0, UNLOCK_KEY: 0, LEAK: 0}
 
 
 def test_recovery_guide_has_no_section_or_command_block_without_test() -> None:
     followed = VOLUME_SECTIONS | IDENTITY_SECTIONS | RAFT_SECTIONS | CLUSTER_SECTIONS | REPAIR_SECTIONS
-    followed |= SINGLE_HOST_SECTIONS
+    followed |= SINGLE_HOST_SECTIONS | {INTRODUCTION: 0, KIT_SECTION: 1}  # See recovery/test_total_loss.py.
     assert {section: len(list_blocks(section)) for section in read_sections()} == followed
 
 
@@ -500,7 +502,7 @@ def test_recovery_guide_handles_safe_mode_missing_directory_and_leaks(tmp_path: 
         database.create("node.hostname==n2", "--secret", "password")
         database.initialize(host)
         tasks = database.list_tasks()
-        assert host.name in admin.run(INTRODUCTION, "swarmctl node ls")
+        assert host.name in admin.run(DIAGNOSIS, "swarmctl node ls")
 
         leave_safe_mode(admin)
         admin.wait_for_state(host, "Ready")

@@ -25,6 +25,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
 GUIDE = ROOT / "docs" / "troubleshooting" / "disaster-recovery.md"
+KIT_SECTION = "Recover everything with the kit"
 POSTGRES_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 COMMAND_S = 120.0
 HEARTBEAT_S = 1.0
