@@ -118,6 +118,7 @@ LONG_TESTS = {
     "process/recovery/test_cluster_volumes.py": "unit/volume_backups/test_cluster_jobs.py",
     "process/recovery/test_recovery_failures.py": "process/recovery/test_recovery_kit.py",
     "process/recovery/test_state_backups.py": "shell/recovery/test_state_store.py",
+    "process/recovery/test_total_loss.py": "process/recovery/test_recovery_kit.py",
     "process/releases/test_reference_workload.py": "sim/test_ordinary_edits.py",
     "process/swarm_migration/test_swarm_migration_guide.py": "shell/swarm_migration/test_stack_migration.py",
     "process/upgrades/test_previous_release.py::test_separately_": "chaos/test_upgrades.py",

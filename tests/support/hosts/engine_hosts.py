@@ -6,6 +6,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
@@ -31,13 +32,15 @@ class EngineHosts:
         with_docker_swarm: bool = False,
         timers: Timers = REAL_TIMERS,
         options: tuple[str, ...] = (),
+        environment: Mapping[str, str] = {},
+        spare_hosts: int = 0,
     ) -> None:
         """With ``with_docker_swarm``, the engines support swarm mode, and the first node has its engine's hostname.
 
-        ``options`` are passed to every node.
+        ``options`` and ``environment`` are passed to every node. Spare hosts have no engine and no node.
         """
-        self.cables = BridgedHosts(count)
-        self.swarm = Swarm(directory, timers=timers)
+        self.cables = BridgedHosts(count + spare_hosts)
+        self.swarm = Swarm(directory, environment, timers=timers)
         self.engines = [
             (SwarmEngine if with_docker_swarm else DockerEngine)(Path(tempfile.mkdtemp(prefix="sbe-")))
             for _ in range(count)
@@ -122,5 +125,5 @@ class EngineHosts:
 
 
 def _remove_containers(engine: DockerEngine) -> None:
-    if names := engine.cli("ps", "-aq").split():
+    if engine.is_running and (names := engine.cli("ps", "-aq").split()):
         engine.cli("rm", "-f", *names)
