@@ -38,18 +38,24 @@ def read_state_time(node: SwarmNode) -> float:
     return next(each["as_of"] for each in items if each["kind"] == "state")
 
 
+def lose_cluster(shop: Shop, bucket: str) -> str:
+    """Return a time after which the volume changed and a user was removed."""
+    with shop.start_node("lost") as node, node.client() as client:
+        shop.create(node, bucket)
+        at = str(client.version().at)
+        shop.visit("/later")
+        client.users.remove("olga")
+        removed_at = client.version().at
+        run(node, "volume", "backup", "shop_data")
+        wait_until(lambda: read_state_time(node) > removed_at, "the removal of the user is backed up", 90)
+    return at
+
+
 def test_recovery_continues_after_crashes_outage_and_missing_volume(tmp_path: Path) -> None:
     shop, address = Shop(tmp_path), f"127.0.0.1:{free_port()}"
     with ExitStack() as storage:
         bucket = storage.enter_context(run_minio(tmp_path, address))
-        with shop.start_node("lost") as node, node.client() as client:
-            shop.create(node, bucket)
-            at = str(client.version().at)
-            shop.visit("/later")
-            client.users.remove("olga")
-            removed_at = client.version().at
-            run(node, "volume", "backup", "shop_data")
-            wait_until(lambda: read_state_time(node) > removed_at, "the removal of the user is backed up", 90)
+        at = lose_cluster(shop, bucket)
         kit = read_kit(shop.kit)
         outdated = replace(kit, to=f"{bucket}-old", credentials=kit.credentials | {"AWS_SECRET_ACCESS_KEY": "revoked"})
         recover = ("backup", "recover", shop.write("old.kit", format_kit(outdated)), "--at", at)

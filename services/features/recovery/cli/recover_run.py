@@ -192,6 +192,7 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
     now = await fetch_cluster_time(context)
     output.table(("KIND", "NAME", "AS OF", "AGE"), ((x.kind, x.name, *_format_time(x, now)) for x in items))
     output.print_line("unchanged data is uploaded only once a day, so an older copy can still be complete")
+    output.print_line("unchanged data is uploaded only once a day, so an older copy can still be complete")
     if sites:
         output.print_line()
         output.table(("SITE", "SERVICE", "RESULT"), ((each.url, each.service, each.result) for each in sites))

@@ -182,7 +182,7 @@ class _Recovery:
             context, self._destination, cluster, at=stored.state_at if stored else request.at
         )
         latest = cluster if request.at is None else _find_last_successor(cluster, clusters)
-        if latest.written_at != newest.at and not (stored and stored.has_objects):
+        if latest.written_at != newest.at:
             newest = await load_state(context, self._destination, latest)
         removed = set(stored.service_ids if stored else ()) - {each.id for each in await self._client.services.list()}
         self._objects = [each for each in await self._replace_credentials() if each.id not in removed]
