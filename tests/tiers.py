@@ -97,6 +97,7 @@ LONG_TESTS = {
     "process/cluster/test_disaster_recovery_guide.py": "process/volume_backups/test_volume_backups.py",
     "process/databases/test_administration_commands.py": "shell/databases/test_password_rotation.py",
     "process/databases/test_cluster_destination.py": "shell/databases/test_cluster_copies.py",
+    "process/databases/test_cluster_loss.py": "shell/databases/test_data_recovery.py",
     "process/databases/test_dashboard_databases.py": "process/cli/test_first_run.py",
     "process/databases/test_database_commands.py": "process/databases/test_rootless_databases.py",
     "process/databases/test_database_workload.py": "process/databases/test_stack_database_changes.py",

@@ -18,10 +18,11 @@ from swarmbus.features.databases.core import history, specs
 from swarmbus.features.databases.core.remote_copies import build_copy_tags, format_periods_tag
 from swarmbus.features.databases.data_recovery import PART
 from swarmbus.features.databases.records import Database, EmptyOrigin, Operation, Unfinished
-from swarmbus.features.databases.task_contract import Period
+from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE, Period
 from swarmbus.features.databases.workflows import (
     lifecycle,
     management,
+    operations,
     promote,
     recovery,
     remote_backup,
@@ -36,6 +37,7 @@ from swarmbus.features.volume_backups.records import INSPECT_REPOSITORY
 from swarmbus.features.volume_backups.workflows import cluster_copies
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import LocalVolume, Object, Service
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import OperationKind
@@ -311,3 +313,21 @@ def test_waiting_database_is_recovered_or_replaced_after_failed_attempt(bucket: 
     recover(waiting, save(lost), list_items(save(lost), cluster=waiting)["prod"])
     assert waiting.describe() == {"prod": "prod x1"}
     assert {each.name for each in waiting.state.local_volumes.values()} == waiting.volumes
+
+
+def test_recovery_downloads_whole_archive_when_first_restore_fails(
+    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_once(_context: Context, _database: Database) -> None:
+        monkeypatch.setattr(operations, "wait_until_filled", wait_until_filled)
+        [task] = new.state.tasks_of_service(new.service("prod").id).values()
+        new.end_task(task, TaskState.FAILED, exit_code=UNRECOVERABLE_EXIT_CODE)
+        new.advance_time(1)
+        raise FailedPrecondition("the base backup is damaged")
+
+    lost, new, wait_until_filled = build_cluster(create("prod")), Cluster(), operations.wait_until_filled
+    bucket.upload(lost)
+    monkeypatch.setattr(operations, "wait_until_filled", fail_once)
+    assert "whole archive" in recover(new, save(lost), list_items(save(lost))["prod"]).result.warnings[0]
+    assert [bool(each.args[1].patterns) for each in remote_backup.download_copy.call_args_list] == [True, False]
+    assert new.describe() == {"prod": "prod x1"}
