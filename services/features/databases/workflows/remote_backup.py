@@ -669,7 +669,7 @@ async def _apply_job(
     job = await client.services.create(spec)
     interval = "hour" if is_default else "five minutes"
     context.output.print_to_stderr(f"{job.name} copies the backups of {database.name} to {remote.to} every {interval}")
-    if not isinstance(destination, destinations.NodeDestination):
+    if not isinstance(destination, destinations.NodeDestination) and remote not in map(_read_destination, known):
         report_warning(context, "a new cluster needs the output of `swarmctl volume key` to read the backups: save it")
     return job
 
