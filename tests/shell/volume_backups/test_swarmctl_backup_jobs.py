@@ -13,6 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.dispatcher.core.versions.specs import build_spec_version
+from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
 from swarmbus.features.volume_backups.records import SAVE
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.system_tasks import Restore
@@ -29,9 +31,10 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service
 from swarmbus.kit.model.specs import ReplicatedJob, VolumeCopy
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
-from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, nodes, run_cli
 from tests.support.fakes.control_server import ServedSocket
+from tests.unit.volume_backups.test_cluster_jobs import DESTINATION, KEY
 
 CREATE = (
     "--to s3://host/bucket --schedule '0 3 * * *' --schedule-time-zone Europe/Berlin --keep 90d --before dump"
@@ -253,3 +256,19 @@ def test_restore_rejects_invalid_flags_before_creating_job(served: ServedSocket,
     before = dict(served.server.state.services)
     run_cli(capsys, "volume", *shlex.split(command), code=CommandExitCode.USAGE)
     assert dict(served.server.state.services) == before
+
+
+def test_backup_changes_cluster_job_only_if_it_is_named_or_alone(served: ServedSocket, capsys: Text) -> None:
+    assert "don't include data" in back_up(capsys, "--to cluster", code=1)
+    [spec], own = list_wanted_jobs(served.server.state, DESTINATION), job(served)
+    shared = Service(id="shared", spec=spec, job_status=JobStatus(saved=(SavedVolume(id="c0ffee", at=5.0),)))
+    served.call(lambda server: server.commit(create(KEY), create(shared), create(build_spec_version(shared))))
+    assert shared.name in back_up(capsys, "--to cluster --stop --before '' --after ''")
+    assert served.server.state.services[own.id] == own
+    assert list_wanted_jobs(served.server.state, DESTINATION)[0].task.copies.stop
+    assert shared.name not in back_up(capsys, "--keep 3d")
+    assert "c0ffee" in run_cli(capsys, "volume", "backups", "data", "--from", "cluster")
+    assert "c0ffee" not in run_cli(capsys, "volume", "backups", "data", "--from", CREATED["to"])
+    run_cli(capsys, "service", "rm", own.name)
+    assert shared.name in back_up(capsys, "")
+    assert "created backup job" in back_up(capsys, "--to s3://host/other")
