@@ -63,6 +63,8 @@ class Settings(Value, frozen=True, kw_only=True):
     """The runtime with restic."""
     predecessors: tuple[Predecessor, ...] = ()
     """Newest first."""
+    unrestored: dict[str, str] = {}
+    """Maps each item that a recovery didn't restore, as ``KIND NAME``, to the ID of the last cluster that had it."""
     enabled_at: float = 0.0
     """When backups to this destination last started."""
     kit_digest: str = ""

@@ -15,6 +15,7 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.features.recovery.core.progress import DataResult, Progress, RecoveryRequest, Remark, check_same_recovery
+from swarmbus.features.recovery.core.status import UNRESTORED_KIND
 from swarmbus.features.recovery.kit_file import KIT_BYTES_MAX, read_kit
 from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.recover import RECOVERY, RUN_AGAIN, check_new_cluster, fetch_progress
@@ -182,7 +183,7 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
     items += (each.result for each in progress.items if each.result is not None)
     sites, remarks = progress.verification.sites if progress.verification else (), list(progress.list_remarks())
     backups = await fetch_report(context)
-    remarks += (Remark(text=each.problem, remedy=each.remedy) for each in backups.gaps)
+    remarks += (Remark(text=each.problem, remedy=each.remedy) for each in backups.gaps if each.kind != UNRESTORED_KIND)
     is_rehearsal, is_complete = progress.request.is_rehearsal, not any(each.is_failure for each in remarks)
     if is_json:
         summary = {"cluster": progress.cluster_id, "rehearsal": is_rehearsal, "complete": is_complete}
@@ -191,7 +192,6 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
         return
     now = await fetch_cluster_time(context)
     output.table(("KIND", "NAME", "AS OF", "AGE"), ((x.kind, x.name, *_format_time(x, now)) for x in items))
-    output.print_line("unchanged data is uploaded only once a day, so an older copy can still be complete")
     output.print_line("unchanged data is uploaded only once a day, so an older copy can still be complete")
     if sites:
         output.print_line()

@@ -122,6 +122,8 @@ class RecoveryPlan(Value, frozen=True, kw_only=True):
     users: Batches
     started: frozenset[ServiceId]
     """The services of ``services`` that are expected to run. The others are jobs, stopped, or explained by a note."""
+    rejected: tuple[str, ...]
+    """The names of the services that this cluster can't store."""
     obsolete_nodes: tuple[NodeId, ...]
     """The former nodes to remove, because the volumes that were pinned to them have been restored since."""
     notes: tuple[Note, ...]
@@ -187,6 +189,7 @@ class _Planner:
             )
         self._saved_stores = list(filter(_is_image_store, _select(saved, Service)))
         self._own_stores = list(filter(_is_image_store, _select(current, Service)))
+        self._rejected: list[str] = []
         self._idle: set[ServiceId] = set()
         """The services that won't run, although their spec has replicas."""
 
@@ -242,6 +245,7 @@ class _Planner:
                 )
             ),
             started=frozenset(each.id for each in own if self._is_running(each)),
+            rejected=tuple(self._rejected),
             obsolete_nodes=tuple(
                 each.id
                 for each in _select(self._current, Node)
@@ -434,9 +438,11 @@ class _Planner:
                 if (kind := classify_system_task(service.spec)) is None or type(kind) is not type(
                     classify_system_task(rival.spec)
                 ):
+                    self._rejected.append(service.name)
                     remedy = suggest("run ", swarmctl("service rm", rival.name), ", then recover again")
                     self._note(f"{failure} service {rival.name} has its name or port", remedy, is_failure=True)
             elif errors := find_service_errors(service.spec, service.spec):
+                self._rejected.append(service.name)
                 self._note(
                     f"{failure} {errors[0].path} {errors[0].reason}", suggest("deploy it again"), is_failure=True
                 )

@@ -6,7 +6,7 @@ continues from it. It exists from just before the first restored object, and con
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -52,6 +52,14 @@ class ItemProgress(Value, frozen=True, kw_only=True):
     @property
     def is_restored(self) -> bool:
         return self.result is not None and not self.result.problem
+
+    def list_claimed(self, stored: Collection[str]) -> tuple[ServiceId, ...]:
+        """Return the services that the item stores itself. ``stored`` has the IDs of the cluster's services.
+
+        After a failure that stored none, they are restored like any others, so that the next backup includes them.
+        """
+        has_failed = self.result is not None and not self.is_restored
+        return () if has_failed and not any(each in stored for each in self.item.service_ids) else self.item.service_ids
 
 
 class Remark(Value, frozen=True, kw_only=True):

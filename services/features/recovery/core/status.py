@@ -37,6 +37,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.view import StoreView
 
 CLUSTER: Final = "cluster"
+UNRESTORED_KIND: Final = "unrestored"
 FIRST_COPY_S: Final = 3600.0
 CHANGE_DELAY_MAX_S: Final = 600.0
 STATE_AGE_MAX_S: Final = 26 * 3600.0
@@ -69,7 +70,7 @@ def build_report(view: StoreView, now: float) -> BackupReport:
         for x in coverage
     )
     warnings = (build_gap(x.kind, x.name, x.problem, x.remedy) for x in coverage if x.is_warning)
-    gaps = (*_find_kit_gaps(view, settings), *warnings, *gaps)
+    gaps = (*_find_kit_gaps(view, settings), *list_unrestored(settings), *warnings, *gaps)
     return BackupReport(mode=settings.mode, at=now, items=tuple(items), gaps=gaps)
 
 
@@ -89,8 +90,20 @@ def find_issues(view: StoreView, now: float) -> Iterator[Issue]:
     for item in failing:
         if not item.is_unreachable:
             yield _build_issue(f"{item.kind}:{item.name}", item.name, item.problem, item.remedy)
+    for gap in list_unrestored(settings):
+        yield _build_issue(f"{gap.kind}:{gap.name}", gap.name.partition(" ")[2], gap.problem, get_remedy(gap))
     for gap in _find_kit_gaps(view, settings):
         yield _build_issue(gap.kind, CLUSTER, gap.problem, get_remedy(gap))
+
+
+def list_unrestored(settings: Settings) -> Iterator[BackupGap]:
+    """Yield the items that a recovery didn't restore, which may have no other trace in the cluster."""
+    for title, cluster_id in sorted(settings.unrestored.items()):
+        is_direct = any(each.cluster_id == cluster_id for each in settings.predecessors[:1])
+        elsewhere = ("on a new cluster, run ", swarmctl("backup recover", Placeholder("KIT"), "--cluster", cluster_id))
+        restore = ("run the recovery command again",) if is_direct else elsewhere
+        remedy = suggest(*restore, "; to abandon it, run ", swarmctl("backup disable"), " and ", _ENABLE_AGAIN)
+        yield build_gap(UNRESTORED_KIND, title, f"{title} was not recovered from cluster {cluster_id}", remedy)
 
 
 def list_old_nodes(nodes: Iterable[Node]) -> list[Node]:

@@ -143,7 +143,7 @@ async def disable_backups(context: Context) -> Settings | None:
     known = await fetch_settings(context)
     if known is None or known.mode not in {Mode.ENABLED, Mode.RESTORED}:
         return None
-    await write_settings(context, replace(known, mode=Mode.DISABLED))
+    await write_settings(context, replace(known, mode=Mode.DISABLED, unrestored={}))
     return known
 
 
@@ -218,6 +218,7 @@ async def _build_settings(context: Context, known: Settings | None, kit: Kit, se
         secrets=secrets,
         image=await ensure_restic_image(context, known.image if known else ""),
         predecessors=predecessors,
+        unrestored=known.unrestored if known else {},
         enabled_at=known.enabled_at if known else 0.0,
         kit_digest=kit.digest,
     )

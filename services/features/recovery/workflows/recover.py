@@ -5,6 +5,7 @@ Invariants:
 - Nothing is restored before the state is read and the data is known to fit. Until then, a failure removes the kit again.
 - Data is restored before the services that use it. An item that fails doesn't stop the others.
 - Data, services, and users are restored once, so repeating a recovery never reverts what has happened since.
+- Backups continue only after the settings name each missing item, so that a second recovery reports it too.
 - The operation succeeds only if every item is restored and every service that worked before is verified.
 """
 
@@ -32,6 +33,7 @@ from swarmbus.features.recovery.core.progress import (
     encode_progress,
     list_system_secrets,
 )
+from swarmbus.features.recovery.core.status import list_unrestored
 from swarmbus.features.recovery.records import (
     SETTINGS_NAME,
     Mode,
@@ -41,7 +43,13 @@ from swarmbus.features.recovery.records import (
     is_recovery_object,
 )
 from swarmbus.features.recovery.workflows.recover_checks import verify_services
-from swarmbus.features.recovery.workflows.settings import activate, fetch_credentials, fetch_settings, get_destination
+from swarmbus.features.recovery.workflows.settings import (
+    activate,
+    fetch_credentials,
+    fetch_settings,
+    get_destination,
+    write_settings,
+)
 from swarmbus.features.recovery.workflows.state_store import (
     CredentialsRejected,
     DestinationUnreachable,
@@ -57,7 +65,7 @@ from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Swa
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Object, Secret
+from swarmbus.kit.model.objects import Object, Secret, Service
 from swarmbus.kit.model.security.users import UserRole, is_user_resource
 from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_transient
@@ -267,13 +275,14 @@ class _Recovery:
 
     async def _plan(self) -> RecoveryPlan:
         current = await asyncio.to_thread(assemble_backup_content, await self._client.backups.read())
+        stored = {each.id for each in current.objects if isinstance(each, Service)}
         return await asyncio.to_thread(
             plan_recovery,
             self._objects,
             self._newest,
             current.objects,
             copied={key for x in self._progress.items if x.item.kind == VOLUME_KIND for key in x.item.volumes},
-            claimed={service_id for each in self._progress.items for service_id in each.item.service_ids},
+            claimed={service_id for each in self._progress.items for service_id in each.list_claimed(stored)},
             is_rehearsal=self._request.is_rehearsal,
             now=await fetch_cluster_time(self._context),
         )
@@ -290,7 +299,9 @@ class _Recovery:
             slots = asyncio.Semaphore(CONCURRENT_ITEMS_MAX)
             pending.sort(key=lambda each: -each.item.required_bytes)
             await _finish_all(self._restore_item(each, plan.objects, slots) for each in pending)
-        await self._restore_services(await self._plan())
+        plan = await self._plan()
+        await self._restore_services(plan)
+        await self._record_unrestored(plan)
         if self._settings.mode is Mode.RECOVERING:
             await activate(
                 self._context,
@@ -300,6 +311,21 @@ class _Recovery:
             )
         if not (self._progress.has_failed_images or any(each.is_failure for each in self._progress.list_remarks())):
             await self._save(lambda old: replace(old, is_restored=True, held_images=()))
+
+    async def _record_unrestored(self, plan: RecoveryPlan) -> None:
+        """List the missing items in the settings, which are backed up, and report those of earlier recoveries."""
+        progress, settings = self._progress, await fetch_settings(self._context) or self._settings
+        items = {f"{each.item.kind} {each.item.name}": each for each in progress.items}
+        known = (self._saved_settings if settings.mode is Mode.RECOVERING else settings).unrestored
+        earlier = {title: x for title, x in known.items() if x != progress.cluster_id and title not in items}
+        missing = [title for title, each in items.items() if not each.is_restored]
+        missing += (f"service {name}" for name in plan.rejected)
+        gaps = list_unrestored(replace(settings, unrestored=earlier))
+        remarks = tuple(Remark(text=each.problem, remedy=each.remedy, is_failure=True) for each in gaps)
+        await self._save(lambda old: replace(old, remarks=(*old.remarks, *remarks)))
+        unrestored = earlier | dict.fromkeys(missing, progress.cluster_id)
+        if unrestored != settings.unrestored:
+            await write_settings(self._context, replace(settings, unrestored=unrestored))
 
     async def _restore_images(self) -> None:
         await self._start_step("restoring the images")
