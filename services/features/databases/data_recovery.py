@@ -131,14 +131,21 @@ class _Search:
         """Return the item with its copy, if it has one. Raises DataLoss if the copies are damaged."""
         database = self.saved.database
         terms = history.read_terms(database, self.saved.services)
+        versions = recovery_points.map_runtimes(database, self.saved.services)
         for source in self._sources:
             copies, at = await self._list_copies(source, database.name), source.limit_time(self.at)
             if source is self._sources[0]:
                 terms, at = recovery_points.extend_terms(terms, copies), self.at
             current = terms[-1].volume
+            wanted = current if self.at is None else history.find_serving_volume(terms, self.at)
+            # The last commits before a promotion are copied only under the name that the replaced instance gets.
+            names = [] if wanted == current else [f"{database.name}-old"]
             if not any(history.is_same_instance(each.tags.volume, current) for each in copies):
-                for name in recovery_points.list_former_names(database):
-                    copies += [] if any(find_name_problems(name, "")) else await self._list_copies(source, name)
+                names += recovery_points.list_former_names(database)
+            for name in dict.fromkeys(names):
+                copies += [] if any(find_name_problems(name, "")) else await self._list_copies(source, name)
+            # A copy without a runtime has still extended the terms, so that falling back from it causes a warning.
+            copies = [each for each in copies if each.tags.major_version in versions]
             for _ in range(_DAMAGED_COPIES_MAX):
                 if (point := recovery_points.select_point(terms, copies, at)) is None:
                     break
@@ -148,10 +155,11 @@ class _Search:
                     self._warn(f"has a damaged copy of {format_timestamp(point.copy.at)} ({error})")
                     copies.remove(point.copy)
                     continue
-                wanted = current if self.at is None else history.find_serving_volume(terms, self.at)
                 if not history.is_same_instance(point.copy.tags.volume, wanted):
-                    self._warn("has the data from before its last promotion or recovery, because no later copy exists")
-                if not is_only_history(point.copy, copies):
+                    self._warn(
+                        "has the data from before its last promotion or recovery, because no later copy is usable"
+                    )
+                if not is_only_history(point.copy, [x for x in copies if self._names[x] == self._names[point.copy]]):
                     self._warn("was copied from several disks, and `swarmctl db restore --at` lists the other branches")
                 return self._describe(item, source, point, manifest)
             if self._warnings:
@@ -162,13 +170,12 @@ class _Search:
         self._warnings.append(f"database {self.saved.database.name} {clause}")
 
     async def _list_copies(self, source: RecoverySource, name: str) -> list[RemoteCopy]:
-        database, server, services = self.saved
+        database, server, _ = self.saved
         listing = check_listing(await self._reader(source, name + DATABASE_REPOSITORY_SUFFIX))
         if listing.is_partial:
             self._warn("has a copy that restic cannot load, which may be the newest")
-        versions = recovery_points.map_runtimes(database, services)
         listed = remote_backup.parse_snapshots(listing.snapshots)
-        copies = [each for each in listed if recovery_points.can_open(database, server.id, each, versions)]
+        copies = [each for each in listed if recovery_points.can_open(database, server.id, each)]
         if self.at is None and source is self._sources[0] and source.until is not None:
             copies = [each for each in copies if each.at <= source.until] or copies[:1]
         self._names |= dict.fromkeys(copies, name)

@@ -29,7 +29,7 @@ from swarmbus.features.databases.workflows import (
     removal,
     runtimes,
 )
-from swarmbus.features.volume_backups.core.branches import Snapshot
+from swarmbus.features.volume_backups.core.branches import Snapshot, SnapshotSummary
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import DataItem, ProblemKind, RecoveredItem, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
@@ -236,6 +236,37 @@ def test_recovery_follows_promotion_that_only_state_or_only_copy_has(bucket: Buc
     assert "before its last promotion" in item.details
     newest = bucket.upload(lost)
     assert list_items(before)["prod"].snapshot_id == newest
+
+
+def test_recovery_stops_at_time_during_slow_upload(bucket: Bucket) -> None:
+    lost = build_cluster(create("prod"))
+    bucket.upload(lost)
+    [snapshots] = bucket.snapshots.values()
+    end = datetime.fromtimestamp(lost.now + 600, UTC).isoformat()
+    snapshots[0] = replace(snapshots[0], summary=SnapshotSummary(backup_end=end))
+    assert not msgspec.json.decode(list_items(save(lost), at=lost.now)["prod"].details)["point"]["is_whole"]
+
+
+def test_recovery_reaches_time_just_before_upgrade_and_warns_without_new_runtime(bucket: Bucket) -> None:
+    lost = build_cluster(create("prod"), create("copy"))
+    replaced, before, at = bucket.upload(lost), save(lost), lost.now - 1
+    lost.run(promote_copy)
+    retired = bucket.upload(lost, "prod-old")
+    bucket.upload(lost, major_version=99)
+    item = list_items(before, at=at)["prod"]
+    assert (item.snapshot_id, item.as_of, "database prod" in item.details) == (retired, at, False)
+    item = list_items(before)["prod"]
+    assert (item.snapshot_id, "before its last promotion" in item.details) == (replaced, True)
+
+
+def test_second_recovery_starts_database_whose_download_failed(bucket: Bucket) -> None:
+    lost, second, third = build_cluster(create("prod")), Cluster(), Cluster()
+    bucket.upload(lost)
+    remote_backup.download_copy.side_effect = [FailedPrecondition("the disk is full"), None]
+    with pytest.raises(AssertionError, match="the disk is full"):
+        recover(second, save(lost), list_items(save(lost))["prod"])
+    recover(third, save(second), list_items(save(second), SECOND, FIRST)["prod"])
+    assert third.describe() == {"prod": "prod x1"}
 
 
 def test_recovery_uses_neither_copy_of_namesake_nor_confined_copy(bucket: Bucket) -> None:

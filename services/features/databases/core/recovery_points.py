@@ -11,7 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from swarmbus.features.databases.core import definitions, history
 from swarmbus.features.databases.core.history_selection import ARCHIVE_LAG_S, describe_copy
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
-from swarmbus.features.databases.records import Database, Engine, Operation, Term
+from swarmbus.features.databases.records import ArchiveOrigin, Database, Engine, Operation, Term
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.value import Value
 
@@ -47,13 +47,16 @@ def list_saved_databases(services: Sequence[Service]) -> list[tuple[Service, Dat
         if each.unfinished and each.unfinished.operation in _REPLACEMENTS
     }
 
-    def resume(database: Database) -> Database:
+    def resume(server: Service, database: Database) -> Database:
+        is_recovering = database.unfinished is None and isinstance(definitions.read_origin(server.spec), ArchiveOrigin)
         was_running = (
-            database.is_stopped_to_convert or (database.name, database.stack, database.is_confined) in replaced
+            is_recovering
+            or database.is_stopped_to_convert
+            or (database.name, database.stack, database.is_confined) in replaced
         )
         return replace(database, is_stopped=False, is_stopped_to_convert=False) if was_running else database
 
-    return [(server, resume(database)) for server, database in saved]
+    return [(server, resume(server, database)) for server, database in saved]
 
 
 def explain_omission(server: Service, database: Database, others: Sequence[Database], *, has_copy: bool) -> str:
@@ -83,12 +86,12 @@ def list_former_names(database: Database) -> list[str]:
     return [each for each in dict.fromkeys(names) if each and each != database.name]
 
 
-def can_open(database: Database, server_id: str, copy: RemoteCopy, versions: Collection[int]) -> bool:
-    """Return whether a copy is a database's own, and has a runtime. An operator can write terms, but not an ID."""
+def can_open(database: Database, server_id: str, copy: RemoteCopy) -> bool:
+    """Return whether a copy is a database's own. An operator can write terms, but not an ID."""
     tags = copy.tags
     is_own = tags.history == server_id or history.is_same_instance(tags.volume, database.instance.data_volume)
     is_permitted = is_own and tags.is_confined <= database.is_confined
-    return is_permitted and tags.engine is database.engine and tags.major_version in versions
+    return is_permitted and tags.engine is database.engine
 
 
 def extend_terms(terms: tuple[Term, ...], copies: Sequence[RemoteCopy]) -> tuple[Term, ...]:
@@ -126,7 +129,7 @@ def _limit_copy(copy: RemoteCopy, limit: float, terms: tuple[Term, ...]) -> Reco
         return None
     if copy.tags.engine is Engine.VALKEY:
         return RecoveryPoint(copy=copy, as_of=copy.at, is_whole=True, terms=terms)
-    is_whole = limit > max(copy.at, periods[-1].end) + ARCHIVE_LAG_S
+    is_whole = limit > max(copy.at, copy.finished_at, periods[-1].end) + ARCHIVE_LAG_S
     return RecoveryPoint(copy=copy, as_of=min(limit, periods[-1].end), is_whole=is_whole, terms=terms)
 
 

@@ -68,6 +68,8 @@ class RemoteCopy(Value, frozen=True, kw_only=True):
     snapshot_id: str
     at: float
     tags: CopyTags
+    finished_at: float = 0.0
+    """The end of the upload, if it is known. The snapshot can have commits up to that time."""
     branch: str = ""
     """Differs between the snapshots of two disks with the same volume, as after a rollback."""
     forked_at: float = 0.0

@@ -481,6 +481,7 @@ def parse_snapshots(snapshots: Sequence[Snapshot]) -> list[RemoteCopy]:
             snapshot_id=each.id,
             at=each.created_at,
             tags=tags,
+            finished_at=each.finished_at,
             branch=branch.id,
             forked_at=branch.forked_at,
             branched_at=branch.started_at,

@@ -64,6 +64,7 @@ class Lineage(Value, frozen=True, kw_only=True):
 
 class SnapshotSummary(Struct, frozen=True):
     total_bytes_processed: int = 0
+    backup_end: str = ""
 
 
 class Snapshot(Struct, frozen=True):
@@ -85,6 +86,12 @@ class Snapshot(Struct, frozen=True):
     @property
     def created_at(self) -> float:
         return datetime.fromisoformat(self.time).timestamp()
+
+    @property
+    def finished_at(self) -> float:
+        """The time at which restic had read the last file, or 0 before restic 0.17."""
+        end = self.summary and self.summary.backup_end
+        return datetime.fromisoformat(end).timestamp() if end else 0.0
 
     @property
     def started_at(self) -> float | None:
