@@ -17,7 +17,7 @@ from swarmbus.features.recovery.core.settings import (
     read_destination,
     read_master_key,
 )
-from swarmbus.features.recovery.core.state_capture import capture_state
+from swarmbus.features.recovery.core.state_capture import CapturedState, capture_state
 from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.records import SETTINGS_NAME, STATUS_NAME, Mode, Settings, Status, encode_record
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
@@ -51,6 +51,7 @@ class StateUploadController(Controller):
         self._requests = dependencies.requests
         self._control_socket = dependencies.settings.control_socket
         self._target_changed = asyncio.Event()
+        self._pause_s = CHECK_INTERVAL_S
         dependencies.replica.add_listener(self._on_store_changes)
         register_handlers(dependencies.requests)
 
@@ -97,22 +98,26 @@ class StateUploadController(Controller):
             await asyncio.sleep(_CRASH_PAUSE_S)
 
     async def _upload_forever(self, target: _Target) -> None:
-        requests, clock = self._requests, self._requests.runtime.clock
         uploader_type = await asyncio.to_thread(_load_uploader)
-        async with connect_as_client(requests, self._control_socket) as context:
-            uploader = uploader_type(context, *target, get_status(requests.state, target.settings), self._store_status)
+        async with connect_as_client(self._requests, self._control_socket) as context:
+            status = get_status(self._requests.state, target.settings)
+            uploader = uploader_type(context, *target, status, self._store_status, self._capture_state)
             while True:
-                pause_s = CHECK_INTERVAL_S
                 try:
-                    await requests.readable(stale=False)  # A deposed leader must not upload an old state as the newest.
-                    if (copies := requests.leader.get_image_copies()) is not None:
-                        started_at = clock.monotonic()
-                        captured = capture_state(requests.state, copies.index, requests.now())
-                        pause_s = max(pause_s, min((clock.monotonic() - started_at) / _CPU_SHARE, CHECK_INTERVAL_MAX_S))
-                        await uploader.upload_changes(captured)
+                    await uploader.upload_changes()
                 except SwarmError as error:
                     _log.warning("failed to update the status of cluster backups", error=str(error))
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(self._pause_s)
+
+    async def _capture_state(self) -> CapturedState | None:
+        requests, clock = self._requests, self._requests.runtime.clock
+        await requests.readable(stale=False)  # A deposed leader must not upload an old state as the newest.
+        if (copies := requests.leader.get_image_copies()) is None:
+            return None
+        started_at = clock.monotonic()
+        captured = capture_state(requests.state, copies.index, requests.now())
+        self._pause_s = max(CHECK_INTERVAL_S, min((clock.monotonic() - started_at) / _CPU_SHARE, CHECK_INTERVAL_MAX_S))
+        return captured
 
     async def _store_status(self, status: Status) -> None:
         """Write the status if it has changed. After a conflict, the uploader's next check writes it again."""

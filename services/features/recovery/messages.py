@@ -36,6 +36,8 @@ class BackedUpItem(Value, frozen=True, kw_only=True):
     """Whether the first copy, or a change to the state or the images, is still to be uploaded."""
     is_warning: bool = False
     """Whether the copy is current despite the problem, which is then also a gap."""
+    is_deferred: bool = False
+    """Whether the problem is that the first copy waits for its schedule."""
     remedy: str = ""
     commands: tuple[SuggestedCommand, ...] = ()
 

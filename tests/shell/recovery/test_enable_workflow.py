@@ -92,12 +92,14 @@ def test_lost_kit_and_lost_key_restore_each_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_emptied", [False, True])
-def test_backups_start_again_only_if_destination_is_emptied(tmp_path: Path, probe: AsyncMock, is_emptied: bool) -> None:
+def test_backups_start_again_only_if_destination_is_emptied(
+    tmp_path: Path, probe: AsyncMock, is_emptied: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = Cluster()
     cluster.finish_jobs()
     cluster.record_upload()
+    monkeypatch.setattr("tests.support.components.user_requests.CLUSTER", cluster.state.cluster)
     session, probe.return_value = Session(tmp_path, *list_objects(cluster.state)), () if is_emptied else ("cluster",)
-    session.client.clusters.get = AsyncMock(return_value=cluster.state.cluster)
     session.enable(None)
     assert [each.is_copying for each in run_async(fetch_report(session)).items] == [is_emptied] * 3
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import sys
@@ -15,6 +16,7 @@ from swarmbus.addons.images.peer_downloads import PeerBlobDownloader
 from swarmbus.addons.images.server import ImageServer
 from swarmbus.addons.images.store import BlobStore, store_for_task
 from swarmbus.features.recovery.core import store_service as store
+from swarmbus.features.recovery.programs.repositories import IMAGES
 from swarmbus.features.recovery.programs.requests import run_request
 from swarmbus.features.recovery.workflows import state_store
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
@@ -113,7 +115,9 @@ def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) 
     cluster.locate(base).unlink()
     for image in (second, unused):
         assert not cluster.request(store.SaveImages(to=cluster.to, images=(image,))).problems
-    cluster.request(store.SaveState(to=cluster.to, record=b"r", content=b"c", images=(second,)))
+    with Path(f"{IMAGES}.lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # A request for images doesn't block the state.
+        cluster.request(store.SaveState(to=cluster.to, record=b"r", content=b"c", images=(second,)))
     cluster.request(store.Prune(to=cluster.to, images=()))
     restored = cluster.request(store.RestoreImages(to=cluster.to, images=(second, unused, corrupt)))
     assert restored.problems.keys() == {unused, corrupt}

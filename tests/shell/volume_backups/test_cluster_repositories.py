@@ -7,8 +7,10 @@ import mmap
 import os
 import shutil
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,21 +19,33 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
+from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, ArchiveProgress
+from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.programs import restoring, uploading
 from swarmbus.features.volume_backups.programs.change_detection import fingerprint_tree, settle_timestamps
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
-from swarmbus.features.volume_backups.records import CLUSTER_RETENTION, RECOVERY_KEY, SKIP_UNCHANGED
+from swarmbus.features.volume_backups.records import (
+    CLUSTER_RETENTION,
+    EXTRA_TAGS,
+    INCONSISTENT,
+    IS_ARCHIVE,
+    RECOVERY_KEY,
+    SKIP_UNCHANGED,
+)
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.status.legacy_text import parse_conflicting_snapshot
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, VOLUME_PATH_VARIABLE
+from tests.shell.databases.test_cluster_copies import FULL, TAGS
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_branches import restore
 from tests.shell.volume_backups.test_backup_job import Job
 from tests.support.third_party.restic_repository import create_repository
 from tests.support.third_party.restic_versions import find_restic
+from tests.support.waiting import scaled
 
 pytestmark = pytest.mark.system
 user_job = test_backup_job.job
@@ -98,8 +112,9 @@ def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pyt
     away = job.stored.rename(job.base_dir / "away")
     for request in ("2", "1"):
         monkeypatch.setenv(SKIP_UNCHANGED, request)
-        with pytest.raises(Unavailable, match="is missing"):
+        with pytest.raises(Unavailable, match="is missing from DESTINATION:"):
             save(job)
+        assert "is missing from DESTINATION:" in job.message()
     away.rename(job.stored)
     with monkeypatch.context() as patch:
         patch.setattr(uploading, "list_expired_snapshots", Mock(side_effect=FailedPrecondition("denied")))
@@ -116,6 +131,17 @@ def test_upload_plan_replaces_fingerprint_and_time(job: Job, monkeypatch: pytest
         (job.volume / "heartbeat").write_text(str(as_of))
         assert bool(save(job)) == uploads
         assert msgspec.json.decode((job.base_dir / "saved").read_bytes(), type=list[SavedVolume])[-1].at == as_of
+
+
+def test_archive_of_stopped_database_is_not_uploaded_again(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(EXTRA_TAGS, ",".join(TAGS.format()))
+    monkeypatch.setenv(IS_ARCHIVE, "yes")
+    progress = ArchiveProgress(periods=(Period(start=100, end=500),), fingerprint="idle", as_of=499)
+    for name, content in ((MANIFEST_FILE, FULL), (PROGRESS_FILE, progress)):
+        (job.volume / name).write_bytes(msgspec.json.encode(content))
+    assert save(job)
+    os.utime(job.volume / PROGRESS_FILE, (500, 500))
+    assert [bool(save(job, each)) for each in (60, 120, 3600)] == [True, False, False]
 
 
 def test_reads_write_nothing_and_ignore_exclusive_lock(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,6 +166,41 @@ def test_reads_write_nothing_and_ignore_exclusive_lock(job: Job, monkeypatch: py
     assert methods == {"GET", "HEAD"}
     repository.probe()
     assert "POST" in methods, "a probe verifies write access"
+
+
+@pytest.mark.parametrize("command", ["backup", "check", "prune"])
+def test_lock_of_unreachable_job_blocks_upload_only_during_prune(
+    job: Job, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploading, "_check_databases", lambda *_: ["inconsistent"])
+    is_locked, may_finish, other = threading.Event(), threading.Event(), job.repository("n2")
+    run = other.run
+
+    def hold_lock(line: str) -> None:
+        if line.startswith("DELETE") and "/locks/" in line and not is_locked.is_set():
+            is_locked.set()
+            may_finish.wait()
+
+    def run_and_hold_lock(*arguments: str, directory: Path | None = None) -> str:
+        if arguments[0] == command:
+            job.store.on_request = hold_lock
+        return run(*arguments, directory=directory)
+
+    monkeypatch.setattr(other, "run", run_and_hold_lock)
+    with ThreadPoolExecutor() as pool:
+        arguments = (command, str(job.volume)) if command == "backup" else (command,)
+        pool.submit(other.prune if command == "prune" else lambda: other.run(*arguments))
+        try:
+            assert is_locked.wait(scaled(30))
+            if command == "prune":
+                with pytest.raises(FailedPrecondition, match="another restic process"):
+                    save(job)
+            else:
+                save(job)
+                assert INCONSISTENT in job.repository().list_complete_snapshots()[-1].tags
+        finally:
+            may_finish.set()
+    assert not other.list_all_snapshots().prune_markers
 
 
 def test_restore_causes_no_branch_conflict_in_other_job(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,7 +42,10 @@ class UploadingCluster(MemorySwarm):
         async def store(status: Status) -> None:
             self.status = status
 
-        self._uploader = Uploader(self.context, self.settings, self.destination, MASTER_KEY, self.status, store)
+        capture = AsyncMock(side_effect=self.capture)
+        self._uploader = Uploader(
+            self.context, self.settings, self.destination, MASTER_KEY, self.status, store, capture
+        )
 
     def capture(self) -> CapturedState:
         return capture_state(self.state, NeededImageIndex(self.state), self.time)
@@ -52,7 +55,7 @@ class UploadingCluster(MemorySwarm):
         self.settle()
         for each in delays_s:
             self.time += each
-            run_async(self._uploader.upload_changes(self.capture()))
+            run_async(self._uploader.upload_changes())
 
 
 def _build_client(destination: ClusterDestination, run_request: Callable[[bytes], bytes]) -> Mock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -18,12 +19,14 @@ from swarmbus.features.recovery.core.store_service import is_store_service
 from swarmbus.features.recovery.kit_file import Kit
 from swarmbus.features.recovery.messages import READ_KIT_SECRETS, BackupReport, KitSecretsRequest
 from swarmbus.features.recovery.records import Mode, Settings, Status, UploadStatus
-from swarmbus.features.volume_backups.records import UNREACHABLE_EXIT_CODE
+from swarmbus.features.recovery.workflows import enable
+from swarmbus.features.volume_backups.records import OVERRIDES_LABEL, UNREACHABLE_EXIT_CODE
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service, Task
+from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Global, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, TaskState
@@ -32,6 +35,7 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from swarmbus.operations.system_services import build_secret_reference
 from tests.support.components.user_requests import build_spec, list_objects, send
+from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_volume_pinning import with_volume
@@ -54,9 +58,9 @@ class Cluster(MemorySwarm):
         self.create_service(with_volume())
         self.write(create(Extension(id="kind", spec=records.RECOVERY_KIND_SPEC)))
         for name, value in VALUES.items():
-            self.write(
-                create(Secret(id=name, spec=SecretSpec(annotations=Annotations(name=name), data=value.encode())))
-            )
+            labels = {LEGACY_SYSTEM_LABEL: ""} if mode and records.is_recovery_secret_name(name) else {}
+            annotations = Annotations(name=name, labels=labels)
+            self.write(create(Secret(id=name, spec=SecretSpec(annotations=annotations, data=value.encode()))))
         self.settings = Settings(
             mode=Mode.ENABLED,
             to=KIT.to,
@@ -155,6 +159,22 @@ def test_new_destination_has_no_copies_until_it_is_written() -> None:
     assert not any(each.as_of for each in cluster.report.items)
     for service in (*cluster.jobs, *cluster.stores):
         assert [each.spec_version for each in cluster.running(service.name)] == [service.spec_version]
+
+
+def test_enable_does_not_wait_for_schedule_of_job_that_stops_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    cluster.finish_jobs()
+    [job] = cluster.jobs
+    annotations = replace(job.spec.annotations, labels={**job.spec.annotations.labels, OVERRIDES_LABEL: "hooks"})
+    task = replace(job.spec.task, copies=replace(job.spec.task.copies, stop=True))
+    cluster.write(build_update_op(replace(job, spec=replace(job.spec, annotations=annotations, task=task))))
+    cluster.settings = replace(cluster.settings, to="s3://s3.example.org/new")
+    cluster.store(cluster.settings)
+    cluster.record_upload()
+    monkeypatch.setattr(enable, "fetch_report", AsyncMock(return_value=cluster.report))
+    monkeypatch.setattr(enable, "fetch_cluster_time", AsyncMock(return_value=cluster.now))
+    [item] = [each for each in run_async(enable.wait_for_first_copy(Mock(), 0)).items if each.is_failing]
+    assert "volume backup data --to cluster" in item.remedy
 
 
 def test_unreachable_destination_is_one_issue_that_hides_it() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from swarmbus.features.recovery.core.catalog import (
     select_cluster,
     sign_record,
 )
+from swarmbus.features.recovery.workflows import state_store, uploader
 from swarmbus.features.recovery.workflows.state_store import SavedState, list_clusters, load_state
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.model.extensions import ExtensionSpec
@@ -154,6 +157,30 @@ def test_missing_image_is_reported_and_retried_without_blocking_state() -> None:
     cluster.problems.clear()
     cluster.upload_after(10)
     assert not cluster.status.missing_images
+
+
+@pytest.mark.parametrize("slow", [store.SaveImages, store.Prune])
+def test_state_is_uploaded_during_slow_request(slow: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, saved = Cluster(), asyncio.Event()
+    cluster.upload_after(0)
+
+    async def run_request(_context: object, _destination: object, request: store.AnyStoreRequest) -> store.StoreReply:
+        if isinstance(request, slow):
+            cluster.add_secret("late")
+            saved.clear()
+            while not saved.is_set():
+                cluster.time += 1
+                await asyncio.sleep(0.001)  # sleep: lets the uploader run while the simulated time advances
+        elif isinstance(request, store.SaveState):
+            saved.set()
+        return cluster.reply(request)
+
+    monkeypatch.setattr(state_store, "run_request", run_request)
+    monkeypatch.setattr(uploader, "IMAGE_WAIT_S", 0.0)
+    monkeypatch.setattr(uploader, "RECHECK_S", 0.0)
+    cluster.upload_after(DAY, 2)
+    assert "late" in {each.id for each in cluster.load().objects}
+    assert not cluster.status.state.pending_since
 
 
 def test_recovery_ignores_what_node_with_data_key_can_forge() -> None:

@@ -23,7 +23,8 @@ from swarmbus.features.recovery.core.settings import (
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackedUpItem, BackupGap, BackupReport
 from swarmbus.features.recovery.records import Mode, Settings, UploadStatus, derive_kit_digest
 from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
-from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ItemCoverage
+from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
+from swarmbus.features.volume_backups.spec.destinations import hide_destination
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Role
@@ -42,7 +43,6 @@ FIRST_COPY_S: Final = 3600.0
 CHANGE_DELAY_MAX_S: Final = 600.0
 STATE_AGE_MAX_S: Final = 26 * 3600.0
 """The leader uploads an unchanged state once a day."""
-_SEPARATORS: Final = str.maketrans(dict.fromkeys("/:@,\"'()[]", " "))
 _ENABLE_AGAIN: Final = swarmctl("backup enable --kit", Placeholder("FILE"))
 _CHECK_DESTINATION: Final = suggest(
     "to test the destination, run ", _ENABLE_AGAIN, ". To replace its credentials, add --backup-secret"
@@ -65,6 +65,7 @@ def build_report(view: StoreView, now: float) -> BackupReport:
             problem=x.problem,
             is_copying=bool(pending.get(x.kind)) or not (x.as_of or x.problem),
             is_warning=x.is_warning,
+            is_deferred=x.is_deferred,
             **x.remedy.fields,
         )
         for x in coverage
@@ -148,13 +149,8 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
         remedy = suggest("deploy their stacks again, or run ", swarmctl("image push", Placeholder("IMAGE")))
         problem = f"these images are not backed up, because no node supplied them: {names}"
         images = replace(images, problem=problem, remedy=remedy, is_warning=True)
-    # A job can predate the loss of the destination's content. A database's time is that of its last commit.
-    data = (
-        replace(each, as_of=0.0) if each.kind == VOLUME_KIND and each.as_of < settings.enabled_at else each
-        for each in list_coverage(view, now)
-    )
-    found = (state, images, *data)
-    return [replace(each, problem=_hide_destination(each.problem, settings)) for each in found]
+    found = (state, images, *list_coverage(view, now, settings.enabled_at))
+    return [replace(each, problem=hide_destination(each.problem, settings.format_location())) for each in found]
 
 
 def _get_upload_coverage(kind: str, upload: UploadStatus) -> ItemCoverage:
@@ -163,18 +159,6 @@ def _get_upload_coverage(kind: str, upload: UploadStatus) -> ItemCoverage:
         return item
     problem = f"cannot back up the cluster's {kind}: {upload.error}"
     return replace(item, problem=problem, remedy=_CHECK_DESTINATION, is_unreachable=upload.is_unreachable)
-
-
-def _hide_destination(text: str, settings: Settings) -> str:
-    """Replace each token with the destination's server or directory, which restic and ssh write in several forms."""
-    host = settings.to.rpartition("://")[2].partition("/")[0].rpartition("@")[2].partition(":")[0]
-
-    def is_location(token: str) -> bool:
-        return f"/{settings.cluster_id}" in token or host in token.translate(_SEPARATORS).split()
-
-    return " ".join(
-        "DESTINATION" + token[len(token.rstrip(":,")) :] if is_location(token) else token for token in text.split()
-    )
 
 
 def _find_kit_gaps(view: StoreView, settings: Settings) -> Iterator[BackupGap]:

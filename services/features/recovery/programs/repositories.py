@@ -65,16 +65,17 @@ def add_snapshot(repository: ResticRepository, value: Value, *command: str) -> N
     if "--stdin-from-command" in repository.run("backup", "--help"):
         repository.run(*backup, "--stdin-filename", FILE_NAME, "--stdin-from-command", "--", *command)
         return
-    # Before version 0.17, restic would store the truncated output of a pipe. Requests run one at a time, so a fixed
-    # name in the task's directory is safe, and a killed request's file is overwritten.
-    staged = Path(FILE_NAME)
+    # Before version 0.17, restic would store the truncated output of a pipe. A repository has one request at a time,
+    # so a fixed name in the task's directory is safe, and a killed request's file is overwritten.
+    staged = Path(repository.directory_name, FILE_NAME)
+    staged.parent.mkdir(exist_ok=True)
     try:
         with staged.open("wb") as file:
             done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.PIPE, check=False)
         if done.returncode:
             reason = done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {done.returncode}"
             raise FailedPrecondition(f"cannot write the backup to a temporary file: {reason}")
-        repository.run(*backup, FILE_NAME)
+        repository.run(*backup, FILE_NAME, directory=staged.parent)
     finally:
         staged.unlink(missing_ok=True)
 

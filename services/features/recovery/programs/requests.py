@@ -11,7 +11,8 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
-from contextlib import redirect_stdout, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Final, assert_never
@@ -61,9 +62,9 @@ def run_request(encoded: bytes) -> bytes:
         request: store.AnyStoreRequest = msgspec.msgpack.Decoder(store.AnyStoreRequest).decode(encoded)
     except msgspec.DecodeError as error:
         raise InvalidArgument(f"the input is not a valid request: {error}") from None
+    is_slow = isinstance(request, store.SaveImages | store.RestoreImages | store.Prune)
     try:
-        with Path("request.lock").open("w") as lock, redirect_stdout(sys.stderr):
-            fcntl.flock(lock, fcntl.LOCK_EX)  # A request of the previous leader may still be running.
+        with _lock_repository(IMAGES if is_slow else STATES), redirect_stdout(sys.stderr):
             reply = _dispatch(request)
     except SwarmError as error:
         is_unreachable = isinstance(error, Unavailable | PermissionDenied)
@@ -71,6 +72,14 @@ def run_request(encoded: bytes) -> bytes:
     except OSError as error:
         reply = StoreReply(error=StoredError.from_error(FailedPrecondition(str(error))))
     return msgspec.msgpack.encode(reply)
+
+
+@contextmanager
+def _lock_repository(name: str) -> Iterator[None]:
+    """Wait for the task's other requests, such as one of the previous leader. ``STATES`` includes the catalog."""
+    with Path(f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def _dispatch(request: store.AnyStoreRequest) -> StoreReply:
@@ -153,22 +162,24 @@ def _read_state(repository: ResticRepository, snapshot_id: str) -> bytes:
 
 
 def _prune(states: ResticRepository, images: ResticRepository, request: store.Prune) -> None:
-    listing, bundles = list_snapshots(states), list_snapshots(images)
-    expired = _list_expired_states(listing)
-    labels = [read_value(each, _Label) for each in listing.snapshots if each not in expired]
-    if listing.is_partial or not labels or None in labels:
-        raise _explain_damage(states, "the cluster's states", "a snapshot is damaged or missing")
+    with _lock_repository(STATES):
+        listing = list_snapshots(states)
+        expired = _list_expired_states(listing)
+        labels = [read_value(each, _Label) for each in listing.snapshots if each not in expired]
+        if listing.is_partial or not labels or None in labels:
+            raise _explain_damage(states, "the cluster's states", "a snapshot is damaged or missing")
+        states.delete_snapshots(expired)
+        states.prune()
+    bundles = list_snapshots(images)
     if bundles.is_partial:
         raise _explain_damage(images, "images", "a snapshot is damaged")
-    states.delete_snapshots(expired)
-    states.run("prune", "-q")
     try:
         images.check_integrity(SystemClock().wall(), read_all=images.is_damaged(images.list_all_snapshots()))
     except DataLoss as error:
         raise _explain_damage(images, "images", error.message) from None
     keys = {*map(get_store_key, request.images), *(key for each in labels if each for key in each.images)}
     images.delete_snapshots(ImageRepository(images, bundles.snapshots).list_unused_bundles(keys))
-    images.run("prune", "-q")
+    images.prune()
 
 
 def _explain_damage(repository: ResticRepository, content: str, cause: str) -> DataLoss:

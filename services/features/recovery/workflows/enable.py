@@ -125,7 +125,8 @@ async def wait_for_first_copy(context: Context, timeout_s: float | None) -> Back
         pending = [
             each
             for each in report.items
-            if (waited_s < RETRY_WAIT_S if each.is_failing else each.is_copying and each.as_of < started_at)
+            if not each.is_deferred
+            and (waited_s < RETRY_WAIT_S if each.is_failing else each.is_copying and each.as_of < started_at)
         ]
         if not pending or report.mode != Mode.ENABLED:
             return report

@@ -2,7 +2,8 @@
 
 Invariants:
 
-- Images are uploaded before the state that needs them, but their failure doesn't block the state.
+- Images are uploaded before the state that needs them, but their failure doesn't block the state. Their upload and
+  their pruning delay it by at most ``IMAGE_WAIT_S``, because a recovery finds a new database only through the state.
 - The status counts the first state only once the catalog lists the cluster, because a recovery starts there.
 - The status decides what is due, so a new leader neither loses nor repeats an upload.
 """
@@ -12,23 +13,28 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, Literal
 
 from msgspec.structs import replace
 
 from swarmbus.features.recovery.core.state_capture import REFRESH_S, CapturedState, has_elapsed, is_state_due
-from swarmbus.features.recovery.core.store_service import Prune, SaveImages
+from swarmbus.features.recovery.core.store_service import Prune, SaveImages, StoreReply
 from swarmbus.features.recovery.records import Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import state_store
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.stored_operations import limit_text
+from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 
 RETRY_S: Final = 10.0
 RETRY_MAX_S: Final = 120.0
 SLOW_RETRY_MAX_S: Final = 3600.0
 """Replaces ``RETRY_MAX_S`` for work that is expensive, and unlikely to succeed without an admin."""
+IMAGE_WAIT_S: Final = 30.0
+RECHECK_S: Final = 10.0
+"""How often the state is checked after ``IMAGE_WAIT_S``."""
 MISSING_IMAGES_MAX: Final = 100
 _Step = Literal["images", "state", "pruning"]
 _TIMEOUTS_S: Final = {"images": 12 * 3600.0, "state": 1800.0, "pruning": 3600.0}
@@ -43,8 +49,10 @@ class Uploader:
         master_key: str,
         status: Status,
         store_status: Callable[[Status], Awaitable[None]],
+        capture: Callable[[], Awaitable[CapturedState | None]],
     ) -> None:
         self._context = context
+        self._capture = capture
         self._settings = settings
         self._destination = destination
         self._key = master_key
@@ -57,13 +65,22 @@ class Uploader:
         self._unreadable: frozenset[str] = frozenset()
         self._has_read_catalog = False
 
-    async def upload_changes(self, captured: CapturedState) -> None:
-        """Do the work that is due for the cluster's current state, and record its outcome in the status."""
+    async def _record_changes(self) -> CapturedState | None:
+        """Capture the state, and record the uploads that it needs. Return None if the leader isn't ready."""
+        if (captured := await self._capture()) is None:
+            return None
         if self._digest[0] != captured.version:
             self._digest = captured.version, await asyncio.to_thread(captured.compute_digest, self._key)
         now, status = captured.details.at, self._status
         images = _mark_pending(status.images, _digest_images(captured), now)
         await self._update(state=_mark_pending(status.state, self._digest[1], now), images=images)
+        return captured
+
+    async def upload_changes(self) -> None:
+        """Do the work that is due for the cluster's current state, and record its outcome in the status."""
+        if (captured := await self._record_changes()) is None:
+            return
+        now, status, images = captured.details.at, self._status, self._status.images
         if (
             images.pending_since
             or images.error
@@ -71,6 +88,13 @@ class Uploader:
             or (status.missing_images and self._may_retry("missing images"))
         ):
             await self._attempt("images", self._save_images, captured)
+            if (captured := await self._record_changes()) is None:
+                return
+            has_newer_images = self._status.images.pending_since and not self._status.images.error
+            if has_newer_images and not has_elapsed(
+                self._status.state.pending_since, IMAGE_WAIT_S, captured.details.at
+            ):
+                return
         if is_state_due(self._status, captured.details):
             await self._attempt("state", self._save_state, captured)
         elif not self._has_read_catalog:  # A cluster that returns after its loss must report that it was recovered.
@@ -110,12 +134,25 @@ class Uploader:
         self._status = replace(self._status, **changes)
         await self._store_status(self._status)
 
+    async def _run_slow_request(self, request: SaveImages | Prune) -> StoreReply:
+        """Run a request that can take hours, and keep the state's copy current in the meantime."""
+        async with TaskOwner("cluster backups") as owner:
+            task = owner.spawn("images", state_store.run_request(self._context, self._destination, request))
+            await owner.wait(IMAGE_WAIT_S)
+            while not task.done():
+                with suppress(SwarmError):  # A failed write of the status must not cancel the request.
+                    captured = await self._record_changes()
+                    if captured is not None and is_state_due(self._status, captured.details):
+                        await self._attempt("state", self._save_state, captured)
+                await owner.wait(RECHECK_S)
+            return task.result()
+
     async def _save_images(self, captured: CapturedState) -> None:
         details, is_retry = captured.details, self._may_retry("missing images")
         # The search for a lost image takes many seconds, which must not delay every state.
         skipped = self._unreadable & captured.optional_images if is_retry else self._unreadable
         request = SaveImages(to=self._destination.to, images=details.images, skipped=tuple(sorted(skipped)))
-        problems = (await state_store.run_request(self._context, self._destination, request)).problems
+        problems = (await self._run_slow_request(request)).problems
         missing = tuple(each for each in details.images if each in problems and each not in captured.optional_images)
         if not missing or not self._unreadable.issuperset(missing):
             self._retries.pop("missing images", None)
@@ -150,10 +187,10 @@ class Uploader:
 
     async def _prune(self, captured: CapturedState) -> None:
         if self._status.pruning.error:  # An admin may have removed a damaged repository since.
+            await self._save_state(captured)  # This comes first, because the next step can save a newer state.
             await self._save_images(captured)
-            await self._save_state(captured)
         request = Prune(to=self._destination.to, images=captured.details.images)
-        await state_store.run_request(self._context, self._destination, request)
+        await self._run_slow_request(request)
         await self._update(pruning=UploadStatus(as_of=captured.details.at))
 
 

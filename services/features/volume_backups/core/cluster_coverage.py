@@ -20,6 +20,7 @@ from swarmbus.features.volume_backups.core.status import (
     format_volume_reference,
     get_backed_up_time,
 )
+from swarmbus.features.volume_backups.records import select_job
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_UNREACHABLE
@@ -34,19 +35,33 @@ STALE_GRACE_S: Final = 300.0
 """A copy isn't stale until its run is this late, however often the job runs."""
 
 
-def list_coverage(view: StoreView, now: float) -> list[ItemCoverage]:
-    """Return the coverage of all plain volumes and of the features' items, including those without a job."""
+def list_coverage(view: StoreView, now: float, since: float = 0.0) -> list[ItemCoverage]:
+    """Return the coverage of all plain volumes and of the features' items, including those without a job.
+
+    A volume's copy from before ``since`` doesn't count, because its job can predate the loss of the destination's content.
+    """
     jobs = index_cluster_jobs(view)
     volumes = list_plain_volumes(view.services.values(), view.local_volumes.values(), view.configs.values())
     found = []
     for key, volume in volumes.items():
         item = get_job_coverage(view, jobs.get(key), VOLUME_KIND, format_volume_reference(view, key), now)
+        if item.as_of < since:
+            item = replace(item, as_of=0.0)
+        if not (item.as_of or item.problem) and key in jobs and _is_waiting_to_stop(view, jobs[key]):
+            problem = f"{item.name} has no copy yet: its backup stops its tasks, so it waits for its schedule"
+            command = swarmctl("volume backup", item.name, *select_job("--to", is_cluster=True))
+            item = replace(item, problem=problem, remedy=suggest("to copy it now, run ", command), is_deferred=True)
         if not item.as_of and (reason := describe_volume_wait_reason(view, [volume])) and volume.move is None:
             problem = f"{item.name} has no copy: the backup waits for {reason}"
             item = replace(item, problem=problem, remedy=suggest("run ", swarmctl("why")))
         if volume.held.made_at or key in jobs:
             found.append(item)
     return found + [each for part in load_parts(ClusterBackupsPart) for each in part.list_coverage(view, now)]
+
+
+def _is_waiting_to_stop(view: StoreView, job: Service) -> bool:
+    copy, tasks = job.spec.task.copies, view.tasks_of_service(job.id).values()
+    return copy is not None and copy.stop and all(each.status.state.terminal for each in tasks)
 
 
 def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str, now: float) -> ItemCoverage:

@@ -102,6 +102,8 @@ class ItemCoverage(Value, frozen=True, kw_only=True):
     """Whether the copy is current despite the problem, as with the live files of a database."""
     is_unreachable: bool = False
     """Whether the destination is the cause, so that all items share the problem."""
+    is_deferred: bool = False
+    """Whether the problem is that the first copy waits for its schedule."""
 
 
 class ClusterBackupsPart(FeaturePart, frozen=True, kw_only=True):

@@ -3,9 +3,9 @@
 restic stores a snapshot even if it couldn't read some files. Each new snapshot therefore has the tag ``PENDING``, which
 is removed when this module accepts the snapshot as complete.
 
-A marker is an empty snapshot whose tag stores state that all nodes can read: either that a pending snapshot was
-accepted, or that the repository is damaged. Unlike changing a tag, adding a marker doesn't need an exclusive repository
-lock.
+A marker is an empty snapshot whose tag stores state that all nodes can read: that a pending snapshot was accepted,
+that the repository is damaged, or that a prune has started. Unlike changing a tag, adding a marker doesn't need an
+exclusive repository lock.
 
 Invariants:
 
@@ -51,6 +51,7 @@ from swarmbus.features.volume_backups.spec.destinations import (
     S3Destination,
     SftpDestination,
     format_restic_repository,
+    hide_destination,
     parse_destination,
     read_as_bucket,
 )
@@ -75,9 +76,14 @@ LONG_STALL_FACTOR: Final = 10
 PENDING: Final = "swarmbus-pending"
 """Tag of a snapshot that hasn't been accepted as complete."""
 _COMPLETE: Final = "swarmbus-complete-"
-"""Tag prefix of a marker snapshot that records a pending snapshot as complete. The pending snapshot's ID follows it."""
+"""Tag prefix of a marker snapshot that records a pending snapshot as complete. The pending snapshot's ID follows it.
+
+The marker's other tags apply to that snapshot.
+"""
 _DAMAGED: Final = "swarmbus-damaged"
 """Tag of a marker snapshot that records a failed integrity check."""
+_PRUNING: Final = "swarmbus-pruning"
+"""Tag of a marker snapshot that exists while a repository of the cluster is pruned."""
 _MARKER_TIME: Final = "2000-01-01 00:00:00"
 """Marker snapshots get this old timestamp so that ``restic restore latest`` doesn't select them."""
 _INCOMPLETE_CODE: Final = 3
@@ -99,6 +105,7 @@ class SnapshotListing(Struct, frozen=True):
     damage_markers: list[Snapshot]
     is_partial: bool
     """Whether restic skipped a snapshot that it couldn't load."""
+    prune_markers: tuple[Snapshot, ...] = ()
 
 
 class _IntegrityCheckRecord(Struct, frozen=True):
@@ -278,9 +285,33 @@ class ResticRepository:
 
         process = run_once()
         if process.code and process.is_repository_locked:
-            self._run_with_timeout(self._stall_s, "unlock", "-q")  # `restic unlock` removes only stale locks.
+            # By default, restic removes the lock of another host only after 30 minutes.
+            flags = ("--remove-all",) if arguments[0] == "backup" and self._may_break_lock(process) else ()
+            self._run_with_timeout(self._stall_s, "unlock", "-q", *flags)
             return run_once()
         return process
+
+    def _may_break_lock(self, blocked: ResticProcess) -> bool:
+        """Return whether an upload is safe even if the lock's owner still runs, such as on a partitioned node.
+
+        An exclusive lock means that no other upload is running. Of the commands that take one, only a prune deletes data.
+        """
+        if not (self.is_cluster and blocked.is_repository_locked_exclusively):
+            return False
+        listing = self.list_all_snapshots()
+        return not (listing.prune_markers or listing.is_partial)
+
+    def prune(self, *flags: str) -> None:
+        """Delete the data that no snapshot uses; raises a SwarmError."""
+        if self.is_cluster and not self.list_all_snapshots().prune_markers:
+            self._add_marker_snapshot(_PRUNING)
+        self.run("prune", "-q", *flags)
+        if self.is_cluster:
+            self.delete_snapshots(self.list_all_snapshots().prune_markers)
+
+    def redact_message(self, text: str) -> str:
+        """Return a message for a task's status or log, where viewers must not see the cluster's destination."""
+        return hide_destination(text, self._where) if self.is_cluster else text
 
     def _responds(self, limit_s: float) -> bool:
         return not self._run_with_timeout(limit_s, "cat", "config", "--no-lock", "-q").code
@@ -370,7 +401,10 @@ class ResticRepository:
         listed = msgspec.json.decode("".join(process.output), type=list[Snapshot] | None) or []
         own = sorted((each for each in listed if each.hostname == self.name), key=lambda each: each.created_at)
         markers = [(each.tags[0], each) for each in listed if each.hostname == self._marker_host and each.tags]
-        recorded = {tag for tag, _ in markers}
+        recorded = {tag: tuple(each.tags or ())[1:] for tag, each in markers}
+        for index, each in enumerate(own):
+            if added := recorded.get(_COMPLETE + each.id):
+                own[index] = msgspec.structs.replace(each, tags=(*(each.tags or ()), *added))
         backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
         in_use = {_DAMAGED, *(_COMPLETE + each.id for each in backups)}
         unused = [each for tag, each in markers if tag.startswith(_COMPLETE) and tag not in in_use]
@@ -379,6 +413,7 @@ class ResticRepository:
             leftovers=[*(each for each in own if _COMPLETE + each.id not in in_use), *unused],
             damage_markers=[each for tag, each in markers if tag == _DAMAGED],
             is_partial=any(_SKIPPED_SNAPSHOT.search(line) for line in process.errors),
+            prune_markers=tuple(each for tag, each in markers if tag == _PRUNING),
         )
 
     def back_up(
@@ -424,7 +459,7 @@ class ResticRepository:
         listing = self.list_all_snapshots("--no-lock")
         accepted = _find_snapshot_by_id_prefix(listing.backups, pending_id)
         if accepted is None and (pending := _find_snapshot_by_id_prefix(listing.leftovers, pending_id)) is not None:
-            self._add_marker_snapshot(_COMPLETE + pending.id)
+            self._add_marker_snapshot(f"{_COMPLETE}{pending.id},{tag}")
             listing = self.list_all_snapshots()
             accepted = _find_snapshot_by_id_prefix(listing.backups, pending_id)
         if accepted is None:

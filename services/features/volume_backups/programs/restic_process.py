@@ -128,6 +128,10 @@ class ResticProcess:
         return any(_LOCKED in line for line in self.errors)
 
     @property
+    def is_repository_locked_exclusively(self) -> bool:
+        return any(f"{_LOCKED} exclusively" in line for line in self.errors)
+
+    @property
     def is_repository_missing(self) -> bool:
         """Whether the destination responded that it has no such repository."""
         # S3 also reports an unknown access key with "does not exist".

@@ -73,7 +73,7 @@ _REQUEST_TAG: Final = "swarmbus-kept-"
 
 def check_repository_usable(repository: ResticRepository) -> None:
     """Verify that the repository is reachable, writable, and not locked; raises a SwarmError."""
-    with _report_errors_to_agent():
+    with _report_errors_to_agent(repository):
         repository.probe()
 
 
@@ -87,7 +87,7 @@ def back_up_volume(
     """
     with suppress(FileNotFoundError):
         print(_task_file_path(volume_copies.HOOK_OUTPUT_FILE).read_text(), end="", flush=True)
-    with _report_errors_to_agent():
+    with _report_errors_to_agent(repository):
         plan = plan_upload(directory, os.environ)
         if plan.skip_reason:
             print(f"nothing was uploaded: {plan.skip_reason}", flush=True)
@@ -97,9 +97,9 @@ def back_up_volume(
         else:
             plan = UploadPlan(tags=plan.tags)
             upload = _upload(repository, directory, plan, keep, now, UploadRecord(), is_quiesced=is_quiesced)
-    if upload.warnings:
-        write_task_message("; ".join(upload.warnings))
-        print(*(f"warning: {each}" for each in upload.warnings), sep="\n", flush=True)
+    if warnings := list(map(repository.redact_message, upload.warnings)):
+        write_task_message("; ".join(warnings))
+        print(*(f"warning: {each}" for each in warnings), sep="\n", flush=True)
     return upload.saved
 
 
@@ -286,9 +286,9 @@ def _check_and_prune_repository(
                 listing.backups[:] = repository.list_all_snapshots("--no-lock").backups
                 _write_backup_result(listing.backups, saved_volume)
         if keep and repository.is_cluster and (is_checked or not written.lineage.number % _CLUSTER_PRUNE_INTERVAL):
-            repository.run("prune", "-q", f"--max-repack-size={CLUSTER_MAINTENANCE_SIZE}")
+            repository.prune(f"--max-repack-size={CLUSTER_MAINTENANCE_SIZE}")
         elif keep and is_checked:
-            repository.run("prune", "-q")
+            repository.prune()
     except (FailedPrecondition, Unavailable) as error:
         yield f"old snapshots were not deleted: {error}"
 
@@ -306,11 +306,13 @@ def _write_backup_result(backups: Sequence[Snapshot], saved_volume: SavedVolume)
 
 
 @contextmanager
-def _report_errors_to_agent() -> Iterator[None]:
+def _report_errors_to_agent(repository: ResticRepository) -> Iterator[None]:
     """Pass the cause of a failure to the agent, which reports it as the task's error."""
     try:
         yield
     except (SwarmError, OSError) as error:
+        if isinstance(error, SwarmError):
+            error.message = repository.redact_message(error.message)
         write_task_message(str(error))
         raise
 

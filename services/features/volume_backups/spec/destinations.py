@@ -19,6 +19,7 @@ _SFTP: Final = re.compile(
 )
 _S3: Final = re.compile(r"(?:s3://|s3:(?=https?://))(?P<host>(?:https?://)?[^/\s]+)/(?P<path>\S+)")
 _BUCKET: Final = re.compile(r"s3://((?P<name>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])/\S+)")
+_SEPARATORS: Final = str.maketrans(dict.fromkeys("/:@,;\"'()[]", " "))
 _NODE: Final = re.compile(r"(?P<node>[^/:\s]+):(?P<path>/.*|@volume)")
 
 
@@ -122,3 +123,17 @@ def format_retention(flags: Sequence[str]) -> str:
     pairs = (flag.partition("=") for flag in flags if flag != _LAST_DAY)
     text = ",".join(f"{count}{units[name]}" if name in units else f"{name}={count}" for name, _, count in pairs)
     return text or ("the last day" if flags else KEEP_ALL)
+
+
+def hide_destination(text: str, where: str) -> str:
+    """Replace each token with a destination's server or last directory, which restic and ssh write in several forms."""
+    host = where.rpartition("://")[2].partition("/")[0].rpartition("@")[2].partition(":")[0]
+    directory = "/" + where.rpartition("/")[2]
+
+    def is_location(token: str) -> bool:
+        names = token.translate(_SEPARATORS).split()  # A bucket can be the first label of the server's name.
+        return directory in token or any(f".{host}." in f".{each}." for each in names)
+
+    return " ".join(
+        "DESTINATION" + token[len(token.rstrip(":,;")) :] if is_location(token) else token for token in text.split()
+    )
