@@ -34,7 +34,9 @@ def list_gaps(view: StoreView) -> Iterator[BackupGap]:
     for service in services:
         if is_standalone(service.spec.task):
             text = f"standalone container {service.name} is not recovered, because Docker manages it"
-            remedy = suggest("run it as a service, with ", swarmctl("stack deploy", Placeholder("FILE")))
+            remedy = suggest(
+                "run it as a service, with ", swarmctl("stack deploy -c", Placeholder("FILE"), Placeholder("STACK"))
+            )
             yield build_gap("container", service.name, text, remedy)
         elif not (is_system_service(service.spec) or belongs_to_command(service)):
             yield from filter(None, (_find_mount_gap(service, each) for each in service.spec.task.container.mounts))
