@@ -92,10 +92,14 @@ def test_restore_avoids_name_of_another_lost_database() -> None:
 
 def test_replaced_database_is_only_offered_its_removal() -> None:
     old = Cluster()
-    old.add(DATABASE)
-    retired = replace(DATABASE, is_stopped=True, former_name="shop_other")
-    old.run(lambda context: lifecycle.apply_database(context, retired, base=DATABASE))
-    assert list_commands(restored(old)) == {"db rm shop_db"}
+    old.add(POSTGRES)
+    old.run(lambda context: lifecycle.apply_database(context, POSTGRES, base=POSTGRES))
+    old.advance_time(30)
+    retired = replace(POSTGRES, is_stopped=True, former_name="shop_other")
+    old.run(lambda context: lifecycle.apply_database(context, retired, base=POSTGRES))
+    swarm = restored(old)
+    swarm.add_node("able", description=replace(old.state.nodes["n1"].description, hostname="able"))
+    assert list_commands(swarm) == {"db rm shop_db"}
 
 
 def test_volume_with_backup_is_not_offered_empty_start_or_node_removal() -> None:

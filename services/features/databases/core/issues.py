@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner
+from swarmbus.dispatcher.core.planning.control_loop import is_node_up
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
 from swarmbus.features.databases.core.lost_data import is_data_lost, suggest_replacement
@@ -356,6 +357,8 @@ def _find_shared_node(view: StoreView, server: Service, database: Database) -> I
     pinned = [found for each in volumes if (found := view.find_pinned_volume(VolumeKey(engine="", name=each)))]
     if len(pinned) < 2 or pinned[0].node_id != pinned[1].node_id or any(each.move for each in pinned):
         return
+    if not is_node_up(view.nodes.get(pinned[0].node_id)):
+        return  # A move needs that node.
     able = (each for each in view.nodes.values() if can_run_database(each, database, list_architectures(server.spec)))
     others = [each for each in able if each.id != pinned[0].node_id]
     if others:
