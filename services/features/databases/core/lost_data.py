@@ -50,15 +50,15 @@ def _choose_replacement(view: StoreView, database: Database) -> tuple[str, bool]
     for suffix in chain(("-new",), (f"-new{number}" for number in count(2))):
         name = database.name[: specs.NAME_LENGTH_MAX - len(suffix)] + suffix
         if (server := view.find_service_by_name(name)) is None:
-            break
+            return name, False
         other = definitions.read_database(server)
         if other is None or is_data_lost(view, other) or other.is_confined > database.is_confined:
             continue
         if other.unfinished == Unfinished(operation=Operation.RESTORE, other=database.name):
-            break  # The same command continues that restore.
+            return name, False  # The same command continues that restore.
         if (other.engine, other.stack) == (database.engine, database.stack):
             return name, True
-    return name, False
+    raise AssertionError("the suffixes are infinite")
 
 
 def _may_have_backup(view: StoreView, database: Database) -> bool:
