@@ -25,7 +25,7 @@ from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.kit.model.status.legacy_text import split_actor
-from swarmbus.kit.model.status.transient import is_transient
+from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import (
     LINES_MAX,
     VALUE_BYTES_MAX,
@@ -264,8 +264,7 @@ class OperationRunner(LeaderRunner[str]):
 
     def _record_failure(self, error: errors.SwarmError, failures: int, record: OperationRecord) -> OperationRecord:
         operation, now = record.operation, self._requests.now()
-        # The next attempt uses the user's new key, or waits until the user has access again.
-        is_temporary = is_transient(error) or isinstance(error, errors.Unauthenticated)
+        is_temporary = not is_lasting(error)
         if operation.can_be_undone and not is_temporary:
             return rules.start_undoing(record, error, now)
         self._get_log(operation.id).add(limit_text(f"retrying after an error: {error}"))

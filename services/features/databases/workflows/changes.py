@@ -17,6 +17,7 @@ from swarmbus.features.databases.workflows import availability, lifecycle, opera
 from swarmbus.features.databases.workflows.configuration import restore_configuration
 from swarmbus.features.databases.workflows.runtimes import Images, keeps_newer_runtime
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import Journal, OperationKind
@@ -126,7 +127,7 @@ async def _complete_objects(context: Context, database: Database, journal: Journ
         if not database.is_stopped:
             await availability.remove_former_members(context, database)
     except SwarmError as error:
-        if not operations.is_lasting(error):
+        if not is_lasting(error):
             raise
         journal.warn(f"{database.name} may be incomplete: run `swarmctl why {database.name}`")
 

@@ -16,9 +16,9 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Database, Engine, Origin
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.runtimes import Images, choose_runtimes, ensure_runtime_image, reuse_images
-from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError, Unauthenticated, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError, Unimplemented
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.status.transient import is_transient
+from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import StoredOperation, encode_value
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context
@@ -107,10 +107,6 @@ async def get_confirmed(context: Context, name: str, data_volume: str) -> Databa
     if database.instance.data_volume != data_volume:
         raise Conflict(f"another command has just changed database {name}: check it, and try again")
     return database
-
-
-def is_lasting(error: SwarmError) -> bool:
-    return not (is_transient(error) or isinstance(error, Unauthenticated))
 
 
 @contextmanager

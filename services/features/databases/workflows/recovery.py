@@ -35,6 +35,7 @@ from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Service
 from swarmbus.kit.model.specs import Resources, ServiceSpec
+from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
@@ -182,7 +183,7 @@ class _Recovery:
             await remote_backup.apply_backups(context, database, lost_jobs)
             await remote_backup.start_first_backup(context, database)
         except SwarmError as error:
-            if not operations.is_lasting(error):
+            if not is_lasting(error):
                 raise
             name = database.name
             self.warnings.append(f"database {name} lacks its own backup job ({error}): run `swarmctl db backup {name}`")

@@ -68,7 +68,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object, Secret, Service
 from swarmbus.kit.model.security.users import UserRole, is_user_resource
 from swarmbus.kit.model.status.remedy import suggest
-from swarmbus.kit.model.status.transient import is_transient
+from swarmbus.kit.model.status.transient import is_lasting, is_transient
 from swarmbus.kit.model.stored_operations import OperationScope, limit_text
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -407,7 +407,7 @@ async def _run(context: Context, request: RecoveryRequest, journal: Journal[Chec
     except SwarmError as error:
         if isinstance(error, CredentialsRejected):
             error.add_note("replace each outdated credential of the kit with --backup-secret-file VARIABLE=FILE")
-        if journal.is_forward_only and not is_transient(error):
+        if journal.is_forward_only and is_lasting(error):
             journal.is_abandoned = True
             error.add_note(RUN_AGAIN)
         elif not journal.is_forward_only and is_transient(error):

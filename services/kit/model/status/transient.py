@@ -13,3 +13,8 @@ def is_transient(error: errors.SwarmError) -> bool:
         or bool(error.details.retry_ms)
         or has_error_reason(error, errors.ErrorReason.TIMED_OUT)
     )
+
+
+def is_lasting(error: errors.SwarmError) -> bool:
+    """Return whether a stored operation's next attempt would fail too. That attempt uses the user's newest key."""
+    return not (is_transient(error) or isinstance(error, errors.Unauthenticated))
