@@ -33,6 +33,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.objects import Volume
+from swarmbus.kit.model.paused_activities import may_have_original_data
 from swarmbus.kit.model.status.volume_availability import Nodes, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.operations.local_volumes import format_removal_prompt
@@ -171,13 +172,18 @@ async def _remove_volumes(context: Context, flags: argparse.Namespace) -> Comman
 
 async def _remove_cluster_volume(context: Context, ref: str, *, force: bool) -> Volume:
     try:
-        return await context.client.volumes.remove(ref, force=force)
+        volume = await context.client.volumes.remove(ref, force=force)
     except NotFound as error:
         with suppress(SwarmError):
             if local := await _find_local_volumes(context, ref):
                 location = get_volume_node_name(local[0].volume, await _fetch_nodes_by_id(context))
                 error.add_note(f"it is a local volume: run `swarmctl volume rm --node {location} {ref}`")
         raise
+    if may_have_original_data(None, volume):
+        context.output.print_to_stderr(
+            f"the data of {volume.name} is not deleted, because the volume is from a rehearsal"
+        )
+    return volume
 
 
 async def _confirm_removal(context: Context, name: str, node: str) -> LocalVolumeEntry | None:

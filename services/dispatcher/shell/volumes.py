@@ -20,6 +20,7 @@ from swarmbus.kit.messages.input_limits import TEXT_MAX, truncate_to_size_limit
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import NodeId, VolumeId
 from swarmbus.kit.model.objects import Volume
+from swarmbus.kit.model.paused_activities import may_have_original_data
 from swarmbus.kit.model.storage.volumes import VolumeInfo
 from swarmbus.kit.runtime.drivers.volume_driver import (
     RETRY_FIRST_S,
@@ -149,7 +150,8 @@ class VolumeOperationRunner:
                     await driver.run_operation("detach", self._build_driver_request(volume, node))
                 await self._update_stored_volume(volume.id, lambda v: steps.mark_volume_detached(v, node))
             case steps.Delete():
-                if info.controller and volume.info is not None:
+                is_own = not may_have_original_data(self._state.cluster, volume)
+                if info.controller and volume.info is not None and is_own:
                     await driver.run_operation("delete", self._build_driver_request(volume))
                 await self._propose(volume.id, lambda each: build_remove_op(each) if each.pending_delete else None)
 

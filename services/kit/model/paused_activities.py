@@ -13,11 +13,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.model.cluster_specs import ClusterSpec
-from swarmbus.kit.model.objects import Cluster
+from swarmbus.kit.model.objects import Cluster, Volume
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 
 _LABEL_PREFIX: Final = "paused-for-rehearsal."
+_ORIGINAL_DATA_LABEL: Final = "restored-for-rehearsal"
 
 
 class Activity(StrEnum):
@@ -37,6 +38,19 @@ def is_paused(cluster: Cluster | None, activity: Activity) -> bool:
 
 def is_rehearsal(cluster: Cluster | None) -> bool:
     return any(is_paused(cluster, each) for each in Activity)
+
+
+def with_original_data(volume: Volume) -> Volume:
+    labels = {**volume.spec.annotations.labels, _ORIGINAL_DATA_LABEL: "true"}
+    return replace(volume, spec=replace(volume.spec, annotations=replace(volume.spec.annotations, labels=labels)))
+
+
+def may_have_original_data(cluster: Cluster | None, volume: Volume) -> bool:
+    """Return whether a cluster volume's storage may belong to the cluster whose recovery is, or was, rehearsed.
+
+    That includes a volume that a rehearsal creates, because a driver returns the existing storage for a known name.
+    """
+    return is_rehearsal(cluster) or _ORIGINAL_DATA_LABEL in volume.spec.annotations.labels
 
 
 def get_schedule_activity(job: ServiceSpec) -> Activity:

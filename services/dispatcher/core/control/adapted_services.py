@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import format_platform, is_platform_compatible
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Cluster, Node, Service
 from swarmbus.kit.model.specs import Placement, PortConfig, Replicated, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, suggest, swarmctl
@@ -28,6 +28,8 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import HELD, STANDBY, parse_constraint, satisfies_constraint
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+
+_RECOVERED_LABEL = "recovered-from-backups"
 
 
 class Note(Value, frozen=True, kw_only=True):
@@ -47,16 +49,33 @@ def adapt_service(
     ``pinned`` has the node of each slot with a pinned volume. With ``keeps_replicas``, the rules that spread the
     replicas stay as they are.
     """
-
-    def adapt(spec: ServiceSpec, notes: list[Note]) -> ServiceSpec:
-        spec = _adapt_ports(_adapt_constraints(spec, nodes, pinned, notes), nodes, notes)
-        return spec if keeps_replicas else _adapt_replicas(spec, nodes, pinned, notes)
-
     notes: list[Note] = []
-    adapted = change_specs(service, lambda spec: adapt(spec, notes if spec is service.spec else []))
+    adapted = change_specs(
+        service,
+        lambda spec: adapt_spec(
+            spec, nodes, pinned, notes if spec is service.spec else [], keeps_replicas=keeps_replicas
+        ),
+    )
     # The tasks of services that were restored earlier may have taken the old addresses.
     endpoint = service.endpoint and replace(service.endpoint, virtual_ips=())
     return replace(adapted, endpoint=endpoint), list(dict.fromkeys(notes))
+
+
+def adapt_spec(
+    spec: ServiceSpec, nodes: Sequence[Node], pinned: Sequence[Node], notes: list[Note], *, keeps_replicas: bool = False
+) -> ServiceSpec:
+    """Return a spec that can run on the nodes, and append a note for each change."""
+    spec = _adapt_ports(_adapt_constraints(spec, nodes, pinned, notes), nodes, notes)
+    return spec if keeps_replicas else _adapt_replicas(spec, nodes, pinned, notes)
+
+
+def mark_recovered(cluster: Cluster) -> Cluster:
+    labels = {**cluster.spec.annotations.labels, _RECOVERED_LABEL: "true"}
+    return replace(cluster, spec=replace(cluster.spec, annotations=replace(cluster.spec.annotations, labels=labels)))
+
+
+def is_recovered(cluster: Cluster) -> bool:
+    return _RECOVERED_LABEL in cluster.spec.annotations.labels
 
 
 def change_specs(service: Service, change: Callable[[ServiceSpec], ServiceSpec]) -> Service:

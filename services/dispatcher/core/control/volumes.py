@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.base.results import (
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.objects import Volume
+from swarmbus.kit.model.paused_activities import may_have_original_data, with_original_data
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.retained_objects import build_retained_volume_error, is_retained
 from swarmbus.kit.model.security.stored_logins import LOGIN_PURPOSE, is_login_secret_name
@@ -101,6 +102,8 @@ def remove_volume(view: StoreView, volume_id: VolumeId, *, force: bool) -> Reque
     if users:
         raise FailedPrecondition(f"volume {volume.name!r} is used by task {users[0]}")
     pending_removal = replace(volume, pending_delete=True)
+    if may_have_original_data(view.cluster, volume):  # The removal can outlast the rehearsal's pauses.
+        pending_removal = with_original_data(pending_removal)
     return RequestResult(ops=(build_update_op(pending_removal),), obj=pending_removal)
 
 

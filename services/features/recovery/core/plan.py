@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.control.adapted_services import (
     change_specs,
     filter_nodes,
     list_host_ports,
+    mark_recovered,
 )
 from swarmbus.dispatcher.core.control.backup import split_into_batches
 from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE, build_unknown_node
@@ -68,7 +69,7 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
-from swarmbus.kit.model.paused_activities import Activity, format_resume_command, with_all_paused
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command, with_all_paused, with_original_data
 from swarmbus.kit.model.restored_services import restores_previous_spec
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.tokens import compute_root_ca_digest
@@ -194,7 +195,7 @@ class _Planner:
         """The services that won't run, although their spec has replicas."""
 
     def build_plan(self, newest: Sequence[Object], now: float) -> RecoveryPlan:
-        [cluster] = _select(self._saved, Cluster)
+        [cluster] = map(mark_recovered, _select(self._saved, Cluster))
         if self._is_rehearsal:
             cluster = replace(cluster, spec=with_all_paused(cluster.spec))
             for activity in Activity:
@@ -203,9 +204,7 @@ class _Planner:
                     suggest("to resume them, run ", format_resume_command(activity)),
                 )
             for volume in _select(self._saved, Volume):
-                self._note(
-                    f"cluster volume {volume.name} has the original data, and removing it here deletes that data"
-                )
+                self._note(f"cluster volume {volume.name} has the original data, which remains if you remove it here")
         if cluster.spec.auto_lock_managers and not _select(self._current, Cluster)[0].spec.auto_lock_managers:
             self._note(
                 "autolock was enabled in the lost cluster, but is disabled in this one",
@@ -293,7 +292,7 @@ class _Planner:
             is_later = is_user_resource(obj) or STARTED_VERSIONS.get_key(obj) or obj.id in self._expiries
             is_plain = isinstance(obj, Secret | Config | Network | Volume | Extension | Resource)
             if is_plain and not is_later and not is_recovery_object(obj) and self._is_missing(obj):
-                yield (obj,)
+                yield (with_original_data(obj) if self._is_rehearsal and isinstance(obj, Volume) else obj,)
             elif isinstance(obj, Secret | Config) and not is_recovery_object(obj):
                 other = self._find_namesake(obj)
                 if isinstance(other, Secret | Config) and other.spec.data != obj.spec.data:

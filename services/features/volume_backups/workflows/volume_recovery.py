@@ -77,21 +77,31 @@ async def list_volume_items(
     if not (keys := sorted({*pinned, *unrecorded})):
         return []
     selection = SnapshotSelector() if at is None else SnapshotSelector(until=at)
+    deployed_at = max((each.meta.created_at for each in services), default=0.0)
     async with cluster_copies.open_listings(context, sources) as read:
         selecting = (
-            select_item(read, sources, key, pinned.get(key), selection, _warn_of_settings(services, key))
+            select_item(
+                read,
+                sources,
+                key,
+                pinned.get(key),
+                selection,
+                _warn_of_settings(services, key),
+                deployed_at=deployed_at,
+            )
             for key in keys
         )
         results = await asyncio.gather(*selecting, return_exceptions=True)
     nodes = {each.id for each in await context.client.nodes.list() if each.backed_up_at is None}
     copies = (each.volume for each in await context.client.volumes.list_local())
     present = {get_volume_key(each.held) for each in copies if each.kept and each.node_id in nodes}
-    items, deployed_at = [], max((each.meta.created_at for each in services), default=0.0)
+    items = []
     templates = [each.spec.task for each in services if each.spec.task.copies is None]
     for key, item in zip(keys, results, strict=True):
         if isinstance(item, BaseException):
             raise item
-        if key in pinned or item.as_of > deployed_at:
+        is_unreadable = item.problem is not None and item.problem.kind is ProblemKind.UNREADABLE
+        if key in pinned or is_unreadable or item.as_of > deployed_at:
             name = get_volume_reference_names(key)[sum(each.name == key.name for each in keys) > 1]
             # No remedy exists for an unused volume without a copy, so a failure would keep the recovery from finishing.
             has_no_copy = item.problem is not None and item.problem.kind is ProblemKind.NO_COPY
@@ -118,6 +128,8 @@ async def select_item(
     pinned: LocalVolume | None,
     selection: SnapshotSelector,
     notes: Iterable[str] = (),
+    *,
+    deployed_at: float = 0.0,
 ) -> DataItem:
     """Return a volume with its newest snapshot. Of several branches, that is the one that the cluster was serving."""
     item, ref = DataItem(kind=VOLUME_KIND, name=key.name, volumes=(key,)), get_volume_reference_names(key)[1]
@@ -137,6 +149,9 @@ async def select_item(
         text = f"volume {key.name} has no backup{limit}"
         return replace(item, problem=ItemProblem(kind=ProblemKind.NO_COPY, text=text, remedy=remedy))
     *others, head = (each.head for each in list_open_branches(found.listing.snapshots, found.selection.until))
+    if pinned is None and found.listing.is_partial and head.created_at <= deployed_at:
+        text = f"a snapshot of volume {key.name} is unreadable, and the others are from an earlier volume"
+        return replace(item, problem=ItemProblem(kind=ProblemKind.UNREADABLE, text=text, remedy=remedy))
     warnings = [f"a snapshot of {key.name} is unreadable, and may be newer"] if found.listing.is_partial else []
     if pinned is not None and head.created_at < pinned.held.made_at:
         since = format_timestamp(pinned.held.made_at)
