@@ -354,7 +354,8 @@ async def check_settings(
     constraints = parse_constraints(database.constraints)
     suitable = [each for each in await context.list_nodes() if satisfies_all_constraints(each, constraints)]
     if not suitable:
-        raise InvalidArgument.at("constraints", "match no node", ", ".join(database.constraints))
+        hint = f"change or remove the constraints of database {database.name}, or add a node that satisfies them"
+        raise InvalidArgument.at("constraints", "match no node", ", ".join(database.constraints), hint=hint)
     volumes = definitions.list_member_volumes(database.instance)[: None if database.is_highly_available else 1]
     pinned = {volume: await lifecycle.find_volume_node(context, volume) for volume in volumes}
     for volume in (each for each in volumes if pinned[each] not in {None, *(node.id for node in suitable)}):

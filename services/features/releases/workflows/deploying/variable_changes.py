@@ -25,6 +25,7 @@ from swarmbus.kit.errors import Conflict, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.attachments import describe_entry
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.paused_activities import is_rehearsal
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
@@ -35,6 +36,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     is_app_process,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.operations import variables_record
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
@@ -75,7 +77,7 @@ async def predict_release(
 
     if not await _can_release(context, app, variables, has_only_jobs):
         return ()
-    return _plan_steps(context, [(x, variables_record.add_variables(x.spec, variables)) for x in processes])
+    return await _plan_steps(context, [(x, variables_record.add_variables(x.spec, variables)) for x in processes])
 
 
 async def release_changes(
@@ -142,7 +144,7 @@ async def _update_processes(
         variables, number = await variables_record.fetch_variables(context.client, app), deployment.number
         planned = await plan_specs(variables)
         steps, built = (
-            _plan_steps(context, planned),
+            await _plan_steps(context, planned),
             {each.name for each, spec in planned if is_app_process(spec)},
         )
         try:
@@ -195,13 +197,19 @@ def _check_stored(app: str, variables: variables_record.AppVariables, changes: C
         raise error
 
 
-def _plan_steps(context: Context, planned: Sequence[tuple[Service, ServiceSpec]]) -> tuple[records.ReleaseStep, ...]:
+async def _plan_steps(
+    context: Context, planned: Sequence[tuple[Service, ServiceSpec]]
+) -> tuple[records.ReleaseStep, ...]:
     """Give each process its new spec: first the one-time jobs, which must succeed, and then the others."""
     processes, specs = [each for each, _ in planned], {each.name: spec for each, spec in planned}
     others = [each for each in processes if not is_unscheduled_job(each.spec)]
     running, jobs = set(map(_get_version, others)), []
     for job in (each for each, spec in planned if spec != each.spec and is_unscheduled_job(spec)):
-        if not running or not is_app_process(job.spec) or _get_version(job) in running:
+        if HELD in job.spec.task.placement.constraints or is_rehearsal(await context.client.clusters.get()):
+            context.output.print_to_stderr(
+                f"{job.name} is held by a recovery or rehearsal, so it is left for the next deployment"
+            )
+        elif not running or not is_app_process(job.spec) or _get_version(job) in running:
             jobs.append(job)
         else:
             context.output.print_to_stderr(

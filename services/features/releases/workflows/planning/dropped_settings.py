@@ -14,6 +14,7 @@ from swarmbus.features.releases.core.port_changes import (
 )
 from swarmbus.features.releases.workflows.planning.drift import fetch_deployed_spec
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
+from swarmbus.features.releases.workflows.planning.recovered_settings import list_lost_settings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole
@@ -38,6 +39,8 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
             raise error
         warnings.append(f"the deployment {change}")
 
+    if lost := await list_lost_settings(context, steps):
+        await confirm("; it ".join(lost), needs_option=True, remedy="change that in the stack file, add suitable nodes")
     for step in steps:
         for control, wanted in find_controls_lost_in_move(step.old, (each.spec for each in steps if each.spec)):
             await confirm(f"removes or changes {control}", needs_option=not wanted)

@@ -26,6 +26,7 @@ from swarmbus.features.releases.workflows.planning.handovers import fetch_volume
 from swarmbus.features.releases.workflows.planning.order import hand_over_first, takes_over
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
+from swarmbus.features.releases.workflows.planning.recovered_settings import keep_recovered_settings
 from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
 from swarmbus.features.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
 from swarmbus.features.releases.workflows.stack.versions import (
@@ -212,7 +213,8 @@ async def _plan_restore(
     replaced = [each for each in existing if each.name not in found.one_time]
     kept = [each for each in replaced if each.name in found.untouched and each.name in lasting]
     unmet = await _find_incomplete(context, found.one_time, existing)
-    planned = plan_services(specs, [each for each in replaced if each not in kept], prune=True)
+    adapted = await keep_recovered_settings(context, specs, current)
+    planned = plan_services(adapted, [each for each in replaced if each not in kept], prune=True)
     steps = (*map(_build_leave_step, kept), *(_make_startable(each, unmet, existing) for each in planned))
     data.check(steps)
     return await _order_restore(deployment, steps, latest)
