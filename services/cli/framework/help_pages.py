@@ -309,8 +309,6 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl events --type task --service web",
     ),
     "swarmctl backup enable": (
-        "swarmctl backup enable s3://s3.example.org/backups --kit recovery.kit "
-        "--backup-secret AWS_ACCESS_KEY_ID=s3-id --backup-secret AWS_SECRET_ACCESS_KEY=s3-key",
         "swarmctl backup enable sftp://bob@nas/backups --kit recovery.kit --backup-secret SSH_KEY=nas-key",
         "swarmctl backup enable --kit recovery.kit",
     ),
