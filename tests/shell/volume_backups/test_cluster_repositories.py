@@ -24,7 +24,7 @@ from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, Arc
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
-from swarmbus.features.volume_backups.programs import restoring, uploading
+from swarmbus.features.volume_backups.programs import restic, restoring, uploading
 from swarmbus.features.volume_backups.programs.change_detection import fingerprint_tree, settle_timestamps
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import (
@@ -192,6 +192,11 @@ def test_lock_of_unreachable_job_blocks_upload_only_during_prune(
         pool.submit(other.prune if command == "prune" else lambda: other.run(*arguments))
         try:
             assert is_locked.wait(scaled(30))
+            if command == "check":  # This can be any command of an admin, who adds no marker.
+                with pytest.raises(FailedPrecondition, match="another restic process"):
+                    save(job)
+                time.sleep(1)  # sleep: restic measures the lock's age, which counts from one second
+            monkeypatch.setattr(restic, "ABANDONED_LOCK_S", 1.0 if command == "check" else 0.0)
             if command == "prune":
                 with pytest.raises(FailedPrecondition, match="another restic process"):
                     save(job)

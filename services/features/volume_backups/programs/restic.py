@@ -73,6 +73,8 @@ PROBE_STALL_S: Final = 10.0
 """Replaces ``STALL_S`` while a user waits for the test of a destination."""
 LONG_STALL_FACTOR: Final = 10
 """Multiplies ``STALL_S`` for operations that aren't urgent, so that they survive a short outage."""
+ABANDONED_LOCK_S: Final = 360.0
+"""A running restic refreshes its lock every five minutes."""
 PENDING: Final = "swarmbus-pending"
 """Tag of a snapshot that hasn't been accepted as complete."""
 _COMPLETE: Final = "swarmbus-complete-"
@@ -295,8 +297,9 @@ class ResticRepository:
         """Return whether an upload is safe even if the lock's owner still runs, such as on a partitioned node.
 
         An exclusive lock means that no other upload is running. Of the commands that take one, only a prune deletes data.
+        An admin's prune or repair has no marker, so a lock also remains while its owner refreshes it.
         """
-        if not (self.is_cluster and blocked.is_repository_locked_exclusively):
+        if not (self.is_cluster and blocked.is_repository_locked_exclusively) or blocked.lock_age_s < ABANDONED_LOCK_S:
             return False
         listing = self.list_all_snapshots()
         return not (listing.prune_markers or listing.is_partial)

@@ -35,6 +35,7 @@ _PERMANENT: Final = re.compile(r"\((403|507)\)")
 """HTTP statuses that a retry doesn't fix. restic 0.14 retries them anyway."""
 _NO_SPACE: Final = re.compile(r"\(507\)|no space left|quota exceeded", re.IGNORECASE)
 _LOCKED: Final = "repository is already locked"
+_LOCK_AGE: Final = re.compile(r"lock was created at [\d :-]+\((?:(\d+)h)?(?:(\d+)m)?([\d.]+)s ago\)")
 _MISSING: Final = re.compile(r"(unable to open config file|Stat\(<config/).*(does not exist|no such file)")
 _UNREACHABLE: Final = re.compile(
     r"dial tcp|connection (refused|reset|lost|closed|timed out)|broken pipe|i/o timeout|request timeout|no route to host"
@@ -130,6 +131,12 @@ class ResticProcess:
     @property
     def is_repository_locked_exclusively(self) -> bool:
         return any(f"{_LOCKED} exclusively" in line for line in self.errors)
+
+    @property
+    def lock_age_s(self) -> float:
+        """The time since the lock that blocked restic was created or refreshed, or 0 if that is unknown."""
+        found = next(filter(None, map(_LOCK_AGE.search, self.errors)), None)
+        return 0.0 if found is None else 3600 * int(found[1] or 0) + 60 * int(found[2] or 0) + float(found[3])
 
     @property
     def is_repository_missing(self) -> bool:
