@@ -10,9 +10,10 @@ from msgspec.structs import replace
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.control.adapted_services import adapt_spec, mark_recovered, with_placement
 from swarmbus.features.releases.workflows.deploying.variable_changes import _plan_steps
+from swarmbus.features.releases.workflows.planning.recovered_settings import keep_recovered_settings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.paused_activities import with_all_paused
-from swarmbus.kit.model.specs import Placement
+from swarmbus.kit.model.specs import Placement, Replicated
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.context import CallbackReporter, Context
@@ -68,6 +69,18 @@ def test_releases_never_restore_address_of_lost_host(run: Any) -> None:
             await deploy(blog, files[1])
         await roll_back(blog, "1")
         assert (blog.images(), blog.spec("web").endpoint) == ({"web": "v1"}, adapted)
+
+    run(test)
+
+
+def test_releases_accept_anti_affinity_with_more_replicas_than_nodes(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, render(web="v1"))
+        blog.swarm.add_node("added")
+        await recover(blog)
+        old, context = blog.spec("web"), Context(blog.client, CallbackReporter(None))
+        new = with_placement(replace(old, mode=Replicated(replicas=9)), Placement(anti_affinity=("db",)))
+        assert await keep_recovered_settings(context, [new], {"blog_web": old}) == [new]
 
     run(test)
 

@@ -73,7 +73,12 @@ async def _adapt(context: Context, specs: Sequence[ServiceSpec]) -> list[Service
     result = []
     for spec in specs:
         pinned = {node.id: node for key, node in pins.items() if can_mount_volume(spec.task, key)}
-        result.append(adapt_spec(spec, [*nodes.values()], [*pinned.values()], []))
+        adapted = adapt_spec(spec, [*nodes.values()], [*pinned.values()], [])
+        placement, name = adapted.task.placement, spec.annotations.name.lower()
+        if len(nodes) > 1:  # A recovery assumes a node for each replica, but two nodes can keep services apart.
+            apart = (x for x in spec.task.placement.anti_affinity if x in placement.anti_affinity or x.lower() != name)
+            adapted = with_placement(adapted, replace(placement, anti_affinity=tuple(apart)))
+        result.append(adapted)
     return result
 
 
