@@ -564,6 +564,8 @@ async def download_archive(context: Context, database: Database, volume: str, no
             continue
         if copies := [x for x in listed if is_same_instance(x.tags.volume, _get_copied_volume(each))]:
             found.append((each, repository, copies))
+        elif each.job_status is not None and each.job_status.saved:
+            errors.append(FailedPrecondition(f"the copies that {each.name} has uploaded are missing"))
     if not found:
         if errors:
             raise errors[0]
