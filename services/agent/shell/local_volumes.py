@@ -327,8 +327,10 @@ class LocalVolumeTracker:
                 key, extent = get_volume_key(held), DirectoryUsage()
                 if (path := self._data_path(key)) is not None:
                     await run_throttled(measure_disk_usage(path, extent), self._clock, share=MEASURE_SHARE)
+                    # The last write to an unused volume shows whether a stopped database's backup is complete.
+                    is_unused = key not in self._mounted()
                     self._inventory.record_usage(
-                        key, size_bytes=extent.size_bytes, written_at=extent.written_at, is_exact=is_exact
+                        key, size_bytes=extent.size_bytes, written_at=extent.written_at, is_exact=is_exact or is_unused
                     )
             is_exact = False
             await self._save_volume_records()

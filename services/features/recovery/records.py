@@ -67,6 +67,8 @@ class Settings(Value, frozen=True, kw_only=True):
     """Maps each item that a recovery didn't restore, as ``KIND NAME``, to the ID of the last cluster that had it."""
     enabled_at: float = 0.0
     """When backups to this destination last started."""
+    retries: int = 0
+    """Counts the requests to retry a failed upload. Any change of the settings resets the leader's backoff."""
     kit_digest: str = ""
     """Identifies the destination and credentials in the user's kit. See ``derive_kit_digest``."""
 

@@ -16,6 +16,7 @@ from swarmbus.features.recovery.kit_file import read_kit, write_kit
 from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
 from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.recovery.workflows.report import fetch_report
+from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Object, Secret
 from swarmbus.kit.model.security.users import User, UserRole
@@ -109,3 +110,25 @@ def test_old_manager_and_rehearsal_are_rejected(tmp_path: Path) -> None:
         Session(tmp_path, a_node("old", role=Role.MANAGER)).enable()
     with pytest.raises(FailedPrecondition, match="rehearsal"):
         Session(tmp_path, *list_objects(Cluster(Mode.REHEARSAL).state)).enable()
+
+
+@pytest.mark.parametrize("error", ["", "connection refused"])
+def test_enable_restarts_uploader_only_after_failure(
+    tmp_path: Path, probe: AsyncMock, error: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = Cluster()
+    cluster.record_upload(error=error)
+    monkeypatch.setattr("tests.support.components.user_requests.CLUSTER", cluster.state.cluster)
+    monkeypatch.setattr(enable, "_run_jobs", AsyncMock())
+    monkeypatch.setattr(enable, "fetch_report", AsyncMock(return_value=cluster.report))
+    session, probe.return_value = Session(tmp_path, *list_objects(cluster.state)), ("cluster",)
+    session.enable(None)
+    before = find_settings(session.state)
+    session.enable(None)
+    assert (find_settings(session.state) != before) == bool(error)
+
+
+def test_unreachable_destination_has_hint(tmp_path: Path, probe: AsyncMock) -> None:
+    probe.side_effect = DestinationUnreachable("connection refused")
+    with pytest.raises(DestinationUnreachable, match="server is running"):
+        Session(tmp_path).enable()

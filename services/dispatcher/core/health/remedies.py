@@ -71,10 +71,10 @@ def suggest_directory_fix(path: str, node: str) -> Remedy:
     """Return the remedy for a service that needs a node's directory. A task would start on a partial copy too."""
     quoted = shlex.quote(path)
     return suggest(
-        f"let the service run on {node} again, or copy {path} from there to another node, under a temporary "
-        f"name until the copy is complete. To start without the data, run ",
+        f"if {node} still has the data, let the service run there again. Or copy {path} to an available node, under "
+        f"a temporary name until the copy is complete. To start without the data, run ",
         host_script(f"mkdir -p {quoted} && touch {quoted}"),
-        " on another node. For logs or a cache, set volume-pin=no,bind-create-src on the mount, or "
+        " on that node. For logs or a cache, set volume-pin=no,bind-create-src on the mount, or "
         "`bind: {x-pin: false, create_host_path: true}` in a stack file",
     )
 

@@ -60,7 +60,6 @@ async def _enable(context: Context, flags: argparse.Namespace) -> None:
         raise InvalidArgument.at("--kit", "must be a file", flags.kit, "for example, recovery.kit")
     secrets, output = parsing.pairs(flags.backup_secret, "--backup-secret"), context.output
     timeout_s = None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
-    output.on_interrupt = "interrupted: run the command again"
     await enable.enable_backups(context, flags.destination, secrets, Path(flags.kit))
     output.print_to_stderr(
         f"wrote {flags.kit}: store it outside the cluster, such as in a password manager. Only it can decrypt the backups"
@@ -134,12 +133,14 @@ def _print_report(context: Context, report: BackupReport, to: str) -> None:
     )
     output.table(("KIND", "NAME", "AS OF", "STATUS"), rows)
     failing = [each for each in report.items if each.is_failing and is_enabled]
+    # The leader hides the server, because viewers receive the same report.
+    server = to.rpartition("://")[2].partition("/")[0].rpartition("@")[2] or "DESTINATION"
     for heading, entries in (("Failing:", failing), ("Gaps:", report.gaps)):
         if entries:
             output.print_line()
             output.print_line(heading)
         for entry in entries:
-            output.print_line(replace_control_chars(f"  {entry.problem}"))
+            output.print_line(replace_control_chars(f"  {entry.problem.replace('DESTINATION', server)}"))
             if entry.remedy:
                 output.print_line(replace_control_chars(f"    hint: {entry.remedy}"))
 

@@ -17,6 +17,7 @@ from swarmbus.cli.framework.parser import UsageError
 from swarmbus.features.recovery.core.progress import DataResult, Progress, RecoveryRequest, Remark, check_same_recovery
 from swarmbus.features.recovery.core.status import UNRESTORED_KIND
 from swarmbus.features.recovery.kit_file import KIT_BYTES_MAX, read_kit
+from swarmbus.features.recovery.messages import BackupGap
 from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.recover import RECOVERY, RUN_AGAIN, check_new_cluster, fetch_progress
 from swarmbus.features.recovery.workflows.report import fetch_report
@@ -173,6 +174,16 @@ def _get_record_type(host: str) -> str:
         return "CNAME"
 
 
+def list_gap_remarks(gaps: Iterable[BackupGap], known: Sequence[Remark]) -> list[Remark]:
+    """Return the gaps that the recovery hasn't reported, without the advice to save files that are already lost."""
+    return [
+        Remark(text=gap.problem, remedy="" if gap.kind in {"host-directory", "anonymous-volume"} else gap.remedy)
+        for gap in gaps
+        if gap.kind != UNRESTORED_KIND
+        and not (gap.kind == "host-directory" and any(f"host path {gap.name}," in each.text for each in known))
+    ]
+
+
 async def _print_report(context: Context, progress: Progress, *, is_json: bool) -> None:
     output, services = context.output, await context.client.services.list()
     hosts = await find_public_hosts(context, (each.spec for each in services))
@@ -183,7 +194,7 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
     items += (each.result for each in progress.items if each.result is not None)
     sites, remarks = progress.verification.sites if progress.verification else (), list(progress.list_remarks())
     backups = await fetch_report(context)
-    remarks += (Remark(text=each.problem, remedy=each.remedy) for each in backups.gaps if each.kind != UNRESTORED_KIND)
+    remarks += list_gap_remarks(backups.gaps, remarks)
     is_rehearsal, is_complete = progress.request.is_rehearsal, not any(each.is_failure for each in remarks)
     if is_json:
         summary = {"cluster": progress.cluster_id, "rehearsal": is_rehearsal, "complete": is_complete}
@@ -211,7 +222,8 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
     elif is_complete:
         output.print_line(f"recovered cluster {progress.cluster_id}")
     if backups.mode == Mode.ENABLED:
-        output.print_line("backups continue with the same kit; see `swarmctl backup status`")
+        kit = ", but need a new kit" if any(each.kind == "kit" for each in backups.gaps) else " with the same kit"
+        output.print_line(f"backups continue{kit}; see `swarmctl backup status`")
 
 
 def _format_time(item: DataResult, now: float) -> tuple[str, str]:

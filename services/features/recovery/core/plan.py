@@ -47,6 +47,7 @@ from swarmbus.features.recovery.core.plan_placement import (
     iter_slot_volumes,
     list_usable_nodes,
 )
+from swarmbus.features.recovery.core.progress import describe_host_path
 from swarmbus.features.recovery.records import is_recovery_object
 from swarmbus.features.volume_backups.core.cluster_jobs import (
     iter_expiring_volumes,
@@ -372,7 +373,7 @@ class _Planner:
             for key in sorted(next(iter_slot_volumes(service), set()) - self._saved_pins.keys()):
                 self._note(f"volume {key.name} starts empty, because only pinned volumes are backed up")
         for mount in filter(_is_data_directory, service.spec.task.container.mounts):
-            text = f"service {service.name} needs the host path {mount.source}, which is not in the backups"
+            text = describe_host_path(service.name, mount.source)
             self._note(text, suggest("if the new host lacks it, copy it there, or create it to start without its data"))
         return change_specs(service, _require_directories)
 

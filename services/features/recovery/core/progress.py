@@ -121,8 +121,13 @@ class Progress(Value, frozen=True, kw_only=True):
             yield from (Remark(text=text) for text in result.warnings)
             if result.problem:
                 yield Remark(text=result.problem, remedy=result.remedy, is_failure=True)
-        yield from self.remarks
-        yield from self.verification.remarks if self.verification else ()
+        verified = self.verification.remarks if self.verification else ()
+        yield from (x for x in self.remarks if x.is_failure or not any(y.text.startswith(x.text) for y in verified))
+        yield from verified
+
+
+def describe_host_path(service: str, path: str) -> str:
+    return f"service {service} needs the host path {path}, which is not in the backups"
 
 
 def list_system_secrets(saved: Iterable[Object]) -> tuple[str, ...]:

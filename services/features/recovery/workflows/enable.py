@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.core.status import list_old_nodes
 from swarmbus.features.recovery.kit_file import Kit, find_existing_kit, format_kit, generate_master_key, write_kit
-from swarmbus.features.recovery.messages import STATE_KIND, BackupReport
+from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackupReport
 from swarmbus.features.recovery.records import (
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
@@ -33,7 +33,7 @@ from swarmbus.features.recovery.workflows.settings import (
     store_keys,
     write_settings,
 )
-from swarmbus.features.recovery.workflows.state_store import probe
+from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable, probe
 from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
@@ -90,7 +90,9 @@ async def enable_backups(context: Context, to: str | None, secrets: Mapping[str,
         if await fetch_master_key(context) != key:
             raise FailedPrecondition("another `swarmctl backup enable` is running: try again")
         write_kit(kit_path, kit)
-    except BaseException:
+    except BaseException as failure:
+        if isinstance(failure, DestinationUnreachable):
+            failure.add_note("check the address, and that the server is running and reachable from the nodes")
         if known is None:
             await _remove_unused_keys(context, key)
         raise
@@ -107,6 +109,8 @@ async def _apply_settings(
     was_emptied = is_running and had_copy and not is_in_catalog
     if was_emptied or not is_running:
         settings = replace(settings, enabled_at=await fetch_cluster_time(context))
+    if any(each.is_failing and each.kind in {STATE_KIND, IMAGES_KIND} for each in before.items):
+        settings = replace(settings, retries=settings.retries + 1)
     await write_settings(context, settings)
     if was_emptied:
         context.output.print_to_stderr(f"warning: {to} has lost this cluster's backups, so they start again")
@@ -221,6 +225,7 @@ async def _build_settings(context: Context, known: Settings | None, kit: Kit, se
         predecessors=predecessors,
         unrestored=known.unrestored if known else {},
         enabled_at=known.enabled_at if known else 0.0,
+        retries=known.retries if known else 0,
         kit_digest=kit.digest,
     )
 

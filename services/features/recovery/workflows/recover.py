@@ -406,7 +406,10 @@ async def _run(context: Context, request: RecoveryRequest, journal: Journal[Chec
             raise FailedPrecondition("; ".join(failures))
     except SwarmError as error:
         if isinstance(error, CredentialsRejected):
-            error.add_note("replace each outdated credential of the kit with --backup-secret-file VARIABLE=FILE")
+            settings = await fetch_settings(context)
+            variables = sorted(settings.secrets if settings else ()) or ["VARIABLE"]
+            flags = ", ".join(f"--backup-secret-file {each}=FILE" for each in variables)
+            error.add_note(f"replace each outdated credential of the kit: {flags}")
         if journal.is_forward_only and is_lasting(error):
             journal.is_abandoned = True
             error.add_note(RUN_AGAIN)

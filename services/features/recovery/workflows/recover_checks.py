@@ -6,25 +6,31 @@ Requests go to a node's address with the site's name, because the DNS records st
 from __future__ import annotations
 
 import asyncio
+import shlex
 import ssl
+from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing
 from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
-from swarmbus.features.recovery.core.progress import Remark, SiteResult, Verification
+from swarmbus.features.recovery.core.plan_placement import list_usable_nodes
+from swarmbus.features.recovery.core.progress import Remark, SiteResult, Verification, describe_host_path
 from swarmbus.features.releases.interface.rollout import check_port_once
 from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.model.networking.ingress import WILDCARD, is_tls
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.port_responses import GUESS_TIMEOUT_S, RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, list_published_addresses
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.remedy import swarmctl
+from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.remedy import host_script, swarmctl
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
+from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations import http_requests
 from swarmbus.operations.context import Context, fetch_cluster_time
 
@@ -33,6 +39,8 @@ START_TIMEOUT_S: Final = 3600.0
 """How long a service can take to start, including the pull of its image, if none of its tasks fails."""
 STABLE_S: Final = 3.0
 """How long tasks must keep running, so that one that crashes at startup doesn't pass."""
+DIAGNOSIS_INTERVAL_S: Final = 4.0
+REPORT_INTERVAL_S: Final = 30.0
 _DEFAULTS: Final = ReleasePlan(stack="")
 
 
@@ -57,11 +65,12 @@ class _ServiceCheck:
         self.remarks: list[Remark] = []
         self._context, self._service, self._nodes, self._was_broken = context, service, nodes, was_broken
         self._retry_for_s = 0.0 if was_broken else get_deadline(service.spec, _DEFAULTS)
+        self._next_report_at = 0.0
 
     async def run(self, slots: asyncio.Semaphore) -> None:
         async with slots:
-            if problem := await self._wait_until_converged():
-                self._report(problem)
+            if problem := await self._wait_unless_blocked():
+                self._report(problem.text, problem.remedy)
             service = await self._context.client.services.get(self._service.id)
             addresses = [] if is_system_service(service.spec) else list(list_published_addresses(service, self._nodes))
             for address, path in list_checked_ports(addresses, service.spec, _DEFAULTS):
@@ -73,11 +82,54 @@ class _ServiceCheck:
                 if not is_serving and not problem:
                     self._report(f"{service.name} at {url}: {result.problem or result}", is_certain=result.is_error)
 
-    def _report(self, text: str, *, is_certain: bool = True) -> None:
+    def _report(self, text: str, remedy: str = "", *, is_certain: bool = True) -> None:
         name = self._service.name
         text += "; it already failed in the lost cluster" if self._was_broken else ""
-        remedy = f"run {swarmctl('why', name)} and {swarmctl('logs', name)}"
+        remedy = remedy or f"run {swarmctl('why', name)} and {swarmctl('logs', name)}"
         self.remarks.append(Remark(text=text, remedy=remedy, is_failure=is_certain and not self._was_broken))
+
+    def _report_wait(self, text: str) -> None:
+        if (now := self._context.clock.monotonic()) >= self._next_report_at:
+            self._next_report_at = now + REPORT_INTERVAL_S
+            self._context.output.print_to_stderr(text)
+
+    async def _wait_unless_blocked(self) -> Remark | None:
+        """Return the reason that the service doesn't run, without further waiting if only a user can fix it."""
+        services, service_id = self._context.client.services, self._service.id
+        # The user may have fixed the cause of these failures before repeating the command.
+        earlier = {each.id for each in await services.tasks(service_id) if each.status.state.terminal}
+        async with TaskOwner("verification") as owner:
+            waiting = owner.spawn("convergence", self._wait_until_converged())
+            while True:
+                await owner.wait(DIAGNOSIS_INTERVAL_S)
+                if waiting.done():
+                    return Remark(text=problem) if (problem := waiting.result()) else None
+                tasks = [each for each in await services.tasks(service_id) if each.id not in earlier]
+                if blocked := self._find_missing_directory(tasks) or await self._diagnose():
+                    self._context.output.print_to_stderr(f"service {self._service.name} cannot start")
+                    return blocked
+
+    def _find_missing_directory(self, tasks: Sequence[Task]) -> Remark | None:
+        """Return the problem of a slot for which the scheduler has tried every node."""
+        reasons = ((each.slot, get_status_reason(each.status)) for each in tasks)
+        attempts = Counter((slot, x.detail) for slot, x in reasons if x.code is ReasonCode.DIRECTORY_MISSING)
+        for (_, path), count in attempts.items():
+            if count >= len(list_usable_nodes(self._nodes)):
+                create = host_script(f"mkdir -p {shlex.quote(path)} && touch {shlex.quote(path)}")
+                remedy = f"copy it to the new host, or run {create} there to start without its data"
+                return Remark(text=describe_host_path(self._service.name, path), remedy=remedy)
+        return None
+
+    async def _diagnose(self) -> Remark | None:
+        """Return a problem that needs a user, or else report what the service waits for."""
+        reply, name = await self._context.client.why(self._service.id), self._service.name
+        for finding in reply.findings:
+            if finding.needs_user and finding.task_name:
+                text = f"service {name} cannot start: {finding.state}; it waits for {finding.waits_for}"
+                return Remark(text=text, remedy=finding.remedy)
+        reasons = (*(each.text for each in reply.issues), *(each.waits_for for each in reply.findings))
+        self._report_wait(f"waiting for service {name}: {next(filter(None, reasons), 'it is starting')}")
+        return None
 
     async def _wait_until_converged(self) -> str:
         """Return the reason that the service doesn't run, or an empty string."""
@@ -102,7 +154,8 @@ class _ServiceCheck:
     async def _wait_for_site(self, address: PublishedAddress, path: str) -> HttpResult:
         clock = self._context.clock
         deadline = clock.monotonic() + self._retry_for_s
-        while (result := await self._check_site(address, path)).is_error and clock.monotonic() < deadline:  # noqa: ASYNC110
+        while (result := await self._check_site(address, path)).is_error and clock.monotonic() < deadline:
+            self._report_wait(f"waiting for {self._service.name} at {address.authority}: {result.problem or result}")
             await asyncio.sleep(RETRY_S)
         return result
 

@@ -55,6 +55,8 @@ _NOISE: Final = re.compile(
     r"|lock was created|storage ID|the `unlock` command|.*context canceled"
 )
 """Matches error output to omit from summaries: stack traces, usage hints, and messages caused by an interrupt."""
+_SSH_PREFIX: Final = "subprocess ssh: "
+_INVALID_SSH_KEY: Final = re.compile(r'Load key "[^"]*": (error in libcrypto|invalid format)')
 _PASSWORD: Final = re.compile(r"(?<=://)[^/@\s]*:[^/@\s]*@")
 
 
@@ -180,6 +182,8 @@ class ResticProcess:
         lines = [line.removeprefix("Fatal: ") for line in self._iter_final_error_lines() if not _NOISE.match(line)]
         if self.is_stalled or self._is_hopeless or not lines:
             lines = retried[-1:] or lines
+        if any("unable to start the sftp session" in line for line in lines):
+            lines = _explain_ssh_failure(lines)
         summary = "; ".join(list(dict.fromkeys(lines))[:SUMMARY_LINES])
         fallback = "no response" if self.is_stalled else f"exit code {self.code}"
         return _PASSWORD.sub("", summary)[:SUMMARY_CHARACTERS] or fallback
@@ -215,6 +219,16 @@ class ResticProcess:
             self._is_hopeless |= bool(
                 _PERMANENT.search(found[1]) or _REJECTED_LOGIN.search(found[1]) or _MISSING.search(line)
             )
+
+
+def _explain_ssh_failure(lines: list[str]) -> list[str]:
+    """Prefer the messages of ssh. restic only reports a closed pipe, and can exit before it has forwarded them."""
+    if any(map(_INVALID_SSH_KEY.search, lines)):
+        return ["SSH_KEY is not a valid private key"]
+    own = [x.removeprefix(_SSH_PREFIX) for x in lines if x.startswith(_SSH_PREFIX) and "Permanently added" not in x]
+    if not own and any("file already closed" in each or "EOF" in each for each in lines):
+        return ["ssh could not connect or log in to the server"]
+    return own or lines
 
 
 def parse_json_line(line: str) -> dict[str, Any]:
