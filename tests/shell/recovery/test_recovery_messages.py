@@ -15,7 +15,9 @@ from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupR
 from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows import recover, recover_checks
 from swarmbus.features.recovery.workflows.state_store import CredentialsRejected
+from swarmbus.features.volume_backups.cli import volume
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess
+from swarmbus.features.volume_backups.workflows import backup, recovery_parts
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.objects import Service, TaskStatus
@@ -26,10 +28,11 @@ from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.recovery.test_recover_command import PROGRESS, REQUEST
 from tests.support.running import run_async
 from tests.support.simulated.convergence import a_node
+from tests.unit.recovery.test_enabled_backups import Cluster
 
 ERROR = "this node lacks the data that the service had in /srv on node n1"
 REJECTED = Mock(id="t", slot=1, status=TaskStatus(state=TaskState.REJECTED, error=ERROR))
-FINDING = Issue(about="task web.1", waits_for="its volume", remedy="restore it")
+FINDING = Issue(about="task web.1", state="pending", waits_for="its volume", remedy="restore it")
 
 
 @pytest.fixture
@@ -54,7 +57,7 @@ def client(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
 
 def verify(client: AsyncMock) -> tuple[Verification, list[str]]:
     printed: list[str] = []
-    context = Context(client, CallbackReporter(printed.append), Mock(monotonic=lambda: 1.0))
+    context = Context(client, CallbackReporter(lambda x: printed.append(x.message)), Mock(monotonic=lambda: 1.0))
     return run_async(recover_checks.verify_services(context, ["s"], [])), printed
 
 
@@ -112,3 +115,13 @@ def test_sftp_error_has_only_cause(line: str, summary: str) -> None:
     process = ResticProcess(["/bin/sh", "-c", 'echo "$0" >&2; exit 1', text], {}, None)
     process.wait(1.0, lambda _: True)
     assert process.summarize_errors() == summary
+
+
+@pytest.mark.parametrize("sources", [1, 2])
+def test_backup_list_mentions_backups_before_recovery(monkeypatch: pytest.MonkeyPatch, sources: int) -> None:
+    monkeypatch.setattr(backup, "get_backup_job", AsyncMock(return_value=Cluster().jobs[0]))
+    monkeypatch.setattr(backup, "find_backup_problem", AsyncMock(return_value=None))
+    monkeypatch.setattr(recovery_parts, "fetch_cluster_sources", AsyncMock(return_value=[Mock()] * sources))
+    monkeypatch.setattr(volume, "show_list", Mock())
+    run_async(volume._list_backups(context := Mock(), Mock(volume="data")))
+    assert ("restore data --from cluster --at" in str(context.output.mock_calls)) == (sources > 1)

@@ -30,6 +30,7 @@ from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Global, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.status.legacy_text import format_inconsistency
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
@@ -288,3 +289,11 @@ def test_remedy_covers_unpinned_volume() -> None:
     cluster.create_service(with_volume("everywhere", "shared", mode=Global()))
     cluster.advance_time(5)
     assert any("also uses other copies" in each.problem for each in cluster.report.gaps)
+
+
+def test_inconsistent_copy_is_issue() -> None:
+    cluster = Cluster()
+    cluster.finish_jobs(saved=(SavedVolume(id="a", at=cluster.now),), error=format_inconsistency("a SQLite database"))
+    cluster.record_upload()
+    [issue] = issues(cluster)
+    assert "--to cluster --stop" in issue.remedy

@@ -76,7 +76,7 @@ def build_report(view: StoreView, now: float) -> BackupReport:
 
 
 def find_issues(view: StoreView, now: float) -> Iterator[Issue]:
-    """Yield the copies that are failing or stale, and the reasons that the kit may not recover this cluster."""
+    """Yield the copies that are failing, stale, or inconsistent, and the reasons that the kit may not recover this cluster."""
     settings = find_settings(view)
     if settings is not None and settings.mode is Mode.RESTORED:
         text = "cluster backups are paused, because the cluster was restored from a file"
@@ -84,7 +84,8 @@ def find_issues(view: StoreView, now: float) -> Iterator[Issue]:
         yield _build_issue("paused", CLUSTER, text, remedy)
     if settings is None or settings.mode is not Mode.ENABLED:
         return
-    failing = [each for each in _list_all_coverage(view, settings, now) if each.problem and not each.is_warning]
+    coverage = _list_all_coverage(view, settings, now)
+    failing = [each for each in coverage if each.is_inconsistent or (each.problem and not each.is_warning)]
     if unreachable := [each for each in failing if each.is_unreachable]:
         text = f"cluster backups cannot use their destination: {unreachable[0].problem}"
         yield _build_issue("destination", CLUSTER, text, _CHECK_DESTINATION)

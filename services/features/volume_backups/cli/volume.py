@@ -144,9 +144,16 @@ def _add_list_backups_arguments(parser: CommandParser) -> None:
 
 
 async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.volume_backups.system_tasks import is_cluster_job  # noqa: PLC0415 - slow to import
     from swarmbus.features.volume_backups.workflows.backup import find_backup_problem, get_backup_job  # noqa: PLC0415 - slow to import
+    from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources  # noqa: PLC0415 - slow to import
 
     service = await get_backup_job(context, flags.volume, flags.place)
+    if is_cluster_job(service.spec) and len(await fetch_cluster_sources(context)) > 1:
+        context.output.print_to_stderr(
+            "backups from before the recovery are not listed: to restore one, run "
+            f"`swarmctl volume restore {flags.volume} --from {CLUSTER_DESTINATION} --at TIME --as NAME`"
+        )
     saved = (service.job_status or JobStatus()).saved[::-1]
     if problem := await find_backup_problem(context, service):
         context.output.print_to_stderr(f"warning: {problem.what}; {problem.remedy}")

@@ -23,7 +23,7 @@ from swarmbus.features.volume_backups.core.status import (
 from swarmbus.features.volume_backups.records import select_job
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.features import load_parts
-from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_UNREACHABLE
+from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_INCONSISTENT, BACKUP_UNREACHABLE
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import get_remedy, suggest, swarmctl
@@ -81,4 +81,5 @@ def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str,
         last = f"the last one is from {format_timestamp(item.as_of)}" if item.as_of else "none exists yet"
         remedy = suggest("to see the reason, run ", swarmctl("why", job.name))
         return replace(item, problem=f"the backup of {name} is overdue: {last}", remedy=remedy)
+    item = replace(item, is_inconsistent=problem is not None and problem.backup_state == BACKUP_INCONSISTENT)
     return item if problem is None else replace(item, problem=problem.what, remedy=get_remedy(problem), is_warning=True)

@@ -100,6 +100,8 @@ class ItemCoverage(Value, frozen=True, kw_only=True):
     remedy: Remedy = NO_REMEDY
     is_warning: bool = False
     """Whether the copy is current despite the problem, as with the live files of a database."""
+    is_inconsistent: bool = False
+    """Whether that warning means that a restore can have corrupt data."""
     is_unreachable: bool = False
     """Whether the destination is the cause, so that all items share the problem."""
     is_deferred: bool = False
