@@ -58,6 +58,7 @@ from swarmbus.features.volume_backups.spec.destinations import (
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage import volume_copies
+from swarmbus.kit.portable import memfd_create
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -234,7 +235,7 @@ class ResticRepository:
         key = given.replace(b"\r\n", b"\n").strip() + b"\n"
         if key == given and not path.stat().st_mode & 0o077:
             return str(path)
-        descriptor = os.memfd_create(SSH_KEY)  # Keep the corrected copy off the disk.
+        descriptor = memfd_create(SSH_KEY)  # Keep the corrected copy off the disk.
         weakref.finalize(self, os.close, descriptor)
         os.fchmod(descriptor, 0o600)
         os.write(descriptor, key)
