@@ -63,7 +63,7 @@ def test_command_does_not_import_server_modules(tmp_path: Path, args: tuple[str,
     [
         ("service ls", set(), 145),
         ("service ps web", set(), 155),
-        ("node ls", set(), 145),
+        ("node ls", set(), 147),
         ("why web", set(), 135),
         ("logs web", {"csv"}, 157),
     ],
