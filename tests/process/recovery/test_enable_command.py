@@ -56,7 +56,7 @@ def test_backups_are_enabled_repaired_and_disabled_over_remote_api(tmp_path: Pat
         assert SECRET_PREFIX not in cluster.swarmctl("secret", "ls").stdout
 
         backup(cluster, *enable, bucket, *SECRETS)
-        status = json.loads(backup(cluster, "status", "--json", user="vera"))
+        status = json.loads(cluster.swarmctl("backup", "status", "--json", user="vera").stdout)
         assert (status["enabled"], status["destination"], status["gaps"]) == (True, None, [])
         assert [x["kind"] for x in status["items"] if x["as_of"] and not x["problem"]] == ["state", "images", "volume"]
 
