@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Extension, Object, Resource, Secret, Service
 from swarmbus.kit.model.specs import Annotations
@@ -65,6 +66,8 @@ class Settings(Value, frozen=True, kw_only=True):
     """Newest first."""
     unrestored: dict[str, str] = {}
     """Maps each item that a recovery didn't restore, as ``KIND NAME``, to the ID of the last cluster that had it."""
+    job_overrides: dict[str, JobOverrides] = {}
+    """The settings of a predecessor's cluster jobs, by repository. The leader removes an entry once its job exists."""
     enabled_at: float = 0.0
     """When backups to this destination last started."""
     retries: int = 0

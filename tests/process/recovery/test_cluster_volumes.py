@@ -97,7 +97,7 @@ def test_volumes_are_restored_and_recovered_from_cluster_destination(tmp_path: P
         assert (volumes / "copy/log").read_text().startswith("start\n")
 
         data, files = asyncio.run(recover_volumes(node, objects))
-        assert ("--to cluster --stop" in data.warnings[0], files.warnings) == (True, ())
+        assert (data.warnings, files.warnings) == ((), ())
         with node.client() as client:
             assert {
                 each.volume.slot for each in client.volumes.list_local() if each.volume.name in {"data", "files"}

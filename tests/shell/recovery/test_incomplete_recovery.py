@@ -10,11 +10,13 @@ from swarmbus.dispatcher.core.control.backup import objects_to_back_up
 from swarmbus.features.databases.workflows import recovery
 from swarmbus.features.recovery.core.catalog import SavedCluster
 from swarmbus.features.recovery.core.progress import RecoveryRequest, Verification
+from swarmbus.features.recovery.core.settings import find_settings
 from swarmbus.features.recovery.core.status import UNRESTORED_KIND, build_report, find_issues
 from swarmbus.features.recovery.records import Mode, Settings
 from swarmbus.features.recovery.workflows import recover, settings
 from swarmbus.features.recovery.workflows.enable import disable_backups
 from swarmbus.features.recovery.workflows.state_store import SavedState
+from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.context import Context
 from tests.shell.databases.test_data_recovery import FIRST, Bucket, build_cluster
@@ -75,6 +77,14 @@ def test_failed_database_is_reported_and_recovered_after_second_loss(bucket: Buc
     for lost, lost_id, new in ((second, "second", third), (first, "first", second)):
         assert not run_recovery(lost, lost_id, new)
         assert (new.describe(), list_unrestored(new)) == ({"prod": "prod x1"}, [])
+
+
+def test_job_settings_survive_second_loss_before_their_job_exists() -> None:
+    second, third, overrides = Cluster(), Cluster(), {"data.node": JobOverrides(keep=())}
+    saved = build_settings(second, Mode.ENABLED, job_overrides=overrides)
+    second.run(lambda context: settings.write_settings(context, saved))
+    assert not run_recovery(second, "second", third)
+    assert find_settings(third.state).job_overrides == overrides
 
 
 def test_second_recovery_fails_until_item_without_objects_is_abandoned() -> None:

@@ -12,9 +12,10 @@ from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_new_version, next_spec_version
-from swarmbus.features.recovery.core.settings import find_settings, plan_jobs, read_destination
+from swarmbus.features.recovery.core.settings import find_resource, find_settings, plan_jobs, read_destination
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
-from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Mode
+from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Mode, encode_record
+from swarmbus.features.volume_backups.core.cluster_jobs import list_job_repositories
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
@@ -68,11 +69,26 @@ class BackupServiceLoop:
                 templates = () if view.spec(new.id, new.spec_version) else (build_spec_version(new),)
                 steps.append(AtomicWriteStep(key=_ROUTINE, puts=(new, *templates)))
         steps += (AtomicWriteStep(key=_URGENT, removes=(each,)) for each in existing.values())
+        steps += _remove_applied_overrides(view)
         return ReconcilePlan(steps=steps)
 
     def _build_service(self, spec: ServiceSpec, now: float) -> Service:
-        status = JobStatus(iteration=1, last_execution=now) if is_job(spec) else None
+        # A run that stops the volume's tasks waits for its schedule.
+        iteration = 0 if spec.task.copies and spec.task.copies.stop else 1
+        status = JobStatus(iteration=iteration, last_execution=now) if is_job(spec) else None
         return Service(id=ServiceId(self._new_id()), spec=spec, job_status=status)
+
+
+def _remove_applied_overrides(view: PlannerView) -> Iterator[AtomicWriteStep]:
+    """Remove the recovered settings of existing jobs, so that a later volume with the same name doesn't get them."""
+    settings, resource = find_settings(view), find_resource(view, SETTINGS_NAME)
+    if resource is None or settings is None or settings.mode is not Mode.ENABLED or not settings.job_overrides:
+        return
+    applied = list_job_repositories(view)
+    pending = {name: each for name, each in settings.job_overrides.items() if name not in applied}
+    if pending != settings.job_overrides:
+        spec = encode_record(replace(settings, job_overrides=pending))
+        yield AtomicWriteStep(key=_ROUTINE, puts=(replace(resource, spec=spec),))
 
 
 def _is_own(service: Service) -> bool:

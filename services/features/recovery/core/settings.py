@@ -63,8 +63,9 @@ def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
 
 def plan_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceSpec]:
     """Return the cluster jobs. Raises FailedPrecondition after a bug, which would otherwise stop every leader."""
+    settings = find_settings(view)
     try:
-        return list_wanted_jobs(view, destination)
+        return list_wanted_jobs(view, destination, settings.job_overrides if settings else {})
     except Exception as error:  # Viewers read the message, so it has only the type.
         raise FailedPrecondition(f"an internal error ({type(error).__name__}) prevents changes to the jobs") from error
 

@@ -224,6 +224,7 @@ async def _build_settings(context: Context, known: Settings | None, kit: Kit, se
         image=await ensure_restic_image(context, known.image if known else ""),
         predecessors=predecessors,
         unrestored=known.unrestored if known else {},
+        job_overrides=known.job_overrides if known else {},
         enabled_at=known.enabled_at if known else 0.0,
         retries=known.retries if known else 0,
         kit_digest=kit.digest,

@@ -58,7 +58,7 @@ from swarmbus.features.recovery.workflows.state_store import (
     load_state,
     restore_images,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination, collect_overrides
 from swarmbus.features.volume_backups.core.data_items import DataItem, RecoverySource
 from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmError
@@ -303,11 +303,13 @@ class _Recovery:
         await self._restore_services(plan)
         await self._record_unrestored(plan)
         if self._settings.mode is Mode.RECOVERING:
+            restored = await self._client.services.list()
             await activate(
                 self._context,
                 self._progress.predecessors,
                 is_rehearsal=self._request.is_rehearsal,
                 secrets=self._saved_settings.secrets,
+                job_overrides=collect_overrides(self._objects, self._saved_settings.job_overrides, restored),
             )
         if not (self._progress.has_failed_images or any(each.is_failure for each in self._progress.list_remarks())):
             await self._save(lambda old: replace(old, is_restored=True, held_images=()))

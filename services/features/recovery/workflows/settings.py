@@ -25,6 +25,7 @@ from swarmbus.features.recovery.records import (
     format_credential_secret_name,
 )
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL
 from swarmbus.kit.model.specs import Annotations, SecretSpec
@@ -124,6 +125,7 @@ async def activate(
     *,
     is_rehearsal: bool,
     secrets: Mapping[str, str] | None = None,
+    job_overrides: Mapping[str, JobOverrides] = {},
 ) -> None:
     """Finish a recovery: continue the backups with the same kit, or record that the cluster is a rehearsal.
 
@@ -138,6 +140,7 @@ async def activate(
     for variable, name in restored.items():
         if variable in names and name in values and values[name] == values.get(names[variable]):
             names[variable] = name
+    settings = replace(settings, job_overrides=dict(job_overrides))
     mode, now = Mode.REHEARSAL if is_rehearsal else Mode.ENABLED, await fetch_cluster_time(context)
     await write_settings(
         context, replace(settings, mode=mode, secrets=names, predecessors=tuple(predecessors), enabled_at=now)

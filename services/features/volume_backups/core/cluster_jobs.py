@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import is_older_than_stack
+from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
@@ -33,7 +34,7 @@ from swarmbus.features.volume_backups.records import (
 from swarmbus.features.volume_backups.spec.options import NIGHTLY, build_backup_schedule
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.objects import Config, LocalVolume, Service
+from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -149,10 +150,13 @@ def build_cluster_job(
     return declare_system_task(spec, kind)
 
 
-def list_wanted_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceSpec]:
+def list_wanted_jobs(
+    view: StoreView, destination: ClusterDestination, recovered: Mapping[str, JobOverrides] = {}
+) -> list[ServiceSpec]:
     """Return the specs of all cluster jobs. That of an existing job has its name, and equals its spec if it is current.
 
-    The result depends on services, local volumes, and expiry records, but not on tasks.
+    The result depends on services, local volumes, and expiry records, but not on tasks. ``recovered`` has the initial
+    settings of new jobs, by repository.
     """
     known = index_cluster_jobs(view)
     own = {backup.volume: job for job, backup in iter_backup_jobs(view) if not is_cluster_job(job.spec)}
@@ -170,6 +174,8 @@ def list_wanted_jobs(view: StoreView, destination: ClusterDestination) -> list[S
             name = next(each for each in _iter_job_names(key) if each.lower() not in taken)
             taken.add(name.lower())
             wanted[key] = replace(spec, annotations=replace(spec.annotations, name=name))
+            if overrides := recovered.get(_get_backup(spec).repository):
+                wanted[key] = _restore_overrides(wanted[key], overrides)
     return list(wanted.values())
 
 
@@ -237,6 +243,56 @@ def apply_overrides(wanted: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
     return declare_system_task(replace(wanted, annotations=annotations, mode=mode, task=task), backup)
 
 
+def collect_overrides(
+    saved: Sequence[Object], pending: Mapping[str, JobOverrides], restored: Iterable[Service]
+) -> dict[str, JobOverrides]:
+    """Return the settings of a lost cluster's jobs, by repository. That cluster hadn't applied ``pending`` yet.
+
+    The hooks of a user's job that isn't among ``restored`` count as an admin's, because no job is left to supply them.
+    """
+    services, found = [each for each in saved if isinstance(each, Service)], dict(pending)
+    for job in (each.spec for each in services if is_cluster_job(each.spec)):
+        names, backup = list_overrides(job), _get_backup(job)
+        found[backup.repository] = JobOverrides(
+            hooks=job.task.copies if HOOKS in names else None,
+            schedule=job.mode if SCHEDULE in names and isinstance(job.mode, ReplicatedJob) else None,
+            keep=backup.keep if KEEP in names else None,
+        )
+    plain = list_plain_volumes(services, (each for each in saved if isinstance(each, LocalVolume)), ())
+    own = _index_user_jobs(services)
+    for key in sorted((own.keys() & plain.keys()) - _index_user_jobs(restored).keys()):
+        repository, copy = name_cluster_repository(key), own[key].spec.task.copies
+        known = found.get(repository, JobOverrides())
+        if known.hooks is None and copy is not None and (copy.before or copy.after):
+            schedule = known.schedule or _inherit_schedule(own[key])
+            found[repository] = replace(known, hooks=copy, schedule=schedule)
+    return {repository: each for repository, each in found.items() if each != JobOverrides()}
+
+
+def list_job_repositories(view: StoreView) -> set[str]:
+    return {_get_backup(each.spec).repository for each in index_cluster_jobs(view).values()}
+
+
+def _index_user_jobs(services: Iterable[Service]) -> dict[VolumeKey, Service]:
+    others = (each for each in services if not is_cluster_job(each.spec))
+    return {kind.volume: each for each in others if isinstance(kind := classify_system_task(each.spec), Backup)}
+
+
+def _restore_overrides(job: ServiceSpec, overrides: JobOverrides) -> ServiceSpec:
+    backup, task = _get_backup(job), job.task
+    if overrides.hooks is not None:  # A recovered database can have another volume.
+        task = replace(task, copies=replace(overrides.hooks, name=backup.volume.name))
+    if overrides.keep is not None:
+        backup = replace(backup, keep=overrides.keep)
+        command = (*SAVE, *backup.keep, backup.repository, *backup.destination)
+        task = replace(task, container=replace(task.container, command=command))
+    values = {HOOKS: overrides.hooks, KEEP: overrides.keep, SCHEDULE: overrides.schedule}
+    names = " ".join(name for name, value in values.items() if value is not None)
+    annotations = replace(job.annotations, labels={**job.annotations.labels, OVERRIDES_LABEL: names})
+    chosen = replace(job, annotations=annotations, mode=overrides.schedule or job.mode, task=task)
+    return apply_overrides(job, declare_system_task(chosen, backup))
+
+
 def choose_default_cron(copy: VolumeCopy) -> str:
     """Return a schedule that suits the cost of a run: a stop is downtime, and a hook usually writes a full dump."""
     if copy.stop:
@@ -248,9 +304,15 @@ def _build_volume_job(destination: ClusterDestination, key: VolumeKey, own: Serv
     """Return the job of a plain volume. If the user's job has hooks, this one runs them as often."""
     copy = replace((own and own.spec.task.copies) or VolumeCopy(name=key.name, engine=key.engine), stop=False)
     spec = build_cluster_job(destination, copy, name_cluster_repository(key), cron=choose_default_cron(copy))
-    if own is not None and (copy.before or copy.after) and (schedule := get_cron_schedule(own)) is not None:
-        return replace(spec, mode=ReplicatedJob(schedule=build_backup_schedule(schedule.cron, schedule.time_zone)))
+    if own is not None and (copy.before or copy.after):
+        return replace(spec, mode=_inherit_schedule(own) or spec.mode)
     return spec
+
+
+def _inherit_schedule(own: Service) -> ReplicatedJob | None:
+    if (schedule := get_cron_schedule(own)) is None:
+        return None
+    return ReplicatedJob(schedule=build_backup_schedule(schedule.cron, schedule.time_zone))
 
 
 def _get_backup(job: ServiceSpec) -> Backup:

@@ -6,7 +6,7 @@ Invariant: a recovery never replaces data that the new cluster has, and never re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -15,11 +15,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, list_open_branches
 from swarmbus.features.volume_backups.core.cluster_jobs import (
-    HOOKS,
-    KEEP,
-    SCHEDULE,
     VOLUME_KIND,
-    list_overrides,
     list_plain_volumes,
     name_cluster_repository,
 )
@@ -32,11 +28,8 @@ from swarmbus.features.volume_backups.core.data_items import (
 )
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, PREFERS_DUMP
-from swarmbus.features.volume_backups.spec.destinations import format_retention
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
 from swarmbus.features.volume_backups.workflows import cluster_copies, restore
-from swarmbus.features.volume_backups.workflows.jobs import find_backup_job
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
@@ -80,16 +73,7 @@ async def list_volume_items(
     deployed_at = max((each.meta.created_at for each in services), default=0.0)
     async with cluster_copies.open_listings(context, sources) as read:
         selecting = (
-            select_item(
-                read,
-                sources,
-                key,
-                pinned.get(key),
-                selection,
-                _warn_of_settings(services, key),
-                deployed_at=deployed_at,
-            )
-            for key in keys
+            select_item(read, sources, key, pinned.get(key), selection, deployed_at=deployed_at) for key in keys
         )
         results = await asyncio.gather(*selecting, return_exceptions=True)
     nodes = {each.id for each in await context.client.nodes.list() if each.backed_up_at is None}
@@ -127,7 +111,6 @@ async def select_item(
     key: VolumeKey,
     pinned: LocalVolume | None,
     selection: SnapshotSelector,
-    notes: Iterable[str] = (),
     *,
     deployed_at: float = 0.0,
 ) -> DataItem:
@@ -163,7 +146,7 @@ async def select_item(
             f"{key.name} was emptied, rolled back, or recreated: to get its data of "
             f"{format_timestamp(other.created_at)}, run {command}"
         )
-    details = _Details(slot=pinned.slot if pinned else 0, warnings=(*warnings, *notes))
+    details = _Details(slot=pinned.slot if pinned else 0, warnings=tuple(warnings))
     return replace(
         item,
         source=found.source,
@@ -206,24 +189,6 @@ async def recover_volume(
         await context.client.services.remove(job.id)
     warnings = (f"{key.name}: {restored.warning}",) if restored.warning else ()
     return RecoveredItem(as_of=restored.snapshot.at, warnings=(*details.warnings, *warnings))
-
-
-def _warn_of_settings(services: Sequence[Service], key: VolumeKey) -> Iterator[str]:
-    """Yield the command that repeats an admin's settings of the lost cluster job. A hook can contain a password."""
-    job = find_backup_job(services, key, is_cluster=True)
-    if job is None or not (overrides := list_overrides(job.spec)):
-        return
-    settings, flags = get_job_settings(job.spec), list[str | Placeholder]()
-    if HOOKS in overrides:
-        flags += ("--stop",) if settings.stop else ()
-        flags += ("--before", settings.before and Placeholder("COMMAND"))
-        flags += ("--after", settings.after and Placeholder("COMMAND"))
-    if SCHEDULE in overrides and settings.schedule is not None:
-        flags += ("--schedule", settings.schedule.cron, "--schedule-time-zone", settings.schedule.time_zone)
-    if KEEP in overrides:
-        flags += ("--keep", format_retention(settings.keep))
-    command = swarmctl("volume backup", get_volume_reference_names(key)[1], "--to", CLUSTER_DESTINATION, *flags)
-    yield f"the backups of {key.name} have the default settings again: to use the earlier ones, run {command}"
 
 
 async def _find_job_to_resume(context: Context, key: VolumeKey, snapshot_id: str) -> Service | None:
