@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import TaskSpec
+from swarmbus.kit.model.status.legacy_text import reports_live_sqlite
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, is_background_copy
 
 SAVE: Final = ("swarmctl", "volume", "save")
 FILL: Final = ("swarmctl", "volume", "fill")
@@ -110,8 +115,24 @@ def select_job(flag: str, *, is_cluster: bool) -> tuple[str, ...]:
     return (flag, CLUSTER_DESTINATION) if is_cluster else ()
 
 
-def format_consistency_remedy(volume: str, *, is_cluster: bool = False) -> Remedy:
+def format_sqlite_hook(volume_name: str) -> str:
+    """Return the ``before`` hook with which a native task copies its SQLite databases."""
+    return f"swarmctl volume copy-sqlite {volume_name}"
+
+
+def format_consistency_remedy(
+    volume: str, job: TaskSpec, warning: str = "", services: Iterable[Service] = ()
+) -> Remedy:
+    """Return the remedy for live database files."""
+    copy, is_cluster = job.copies, is_background_copy(job)
     to = select_job("--to", is_cluster=is_cluster)
+    assert copy is not None, "a backup job copies a volume"
+    key = VolumeKey(engine=copy.engine, name=copy.name)
+    drivers = {x.spec.task.driver for x in services if not x.spec.task.copies and can_mount_volume(x.spec.task, key)}
+    # A container has no swarmctl, and a user's job can run on a node whose release lacks the hook.
+    if is_cluster and drivers == {"process"} and not copy.before and reports_live_sqlite(warning):
+        command = swarmctl("volume backup", volume, *to, "--before", format_sqlite_hook(copy.name))
+        return suggest("to copy the database without downtime before each backup, run ", command)
     return suggest(
         "run ",
         swarmctl("volume backup", volume, *to, "--stop", "--before", "", "--after", ""),

@@ -59,7 +59,7 @@ def restore(job: Job, *, has_dump: bool = False) -> Path:
 @pytest.mark.skipif(shutil.which("sqlite3") is None, reason="sqlite3 is not installed")
 @pytest.mark.parametrize("mode", ["wal", "delete"])
 def test_sqlite_recipe_restores_consistent_database_under_load(job: Job, mode: str) -> None:
-    [recipe] = re.findall(r"\| SQLite \| `(.+)` \|", (ROOT / "docs/guides/backup-restore.md").read_text())
+    [recipe] = re.findall(r"\| SQLite, container \| `(.+)` \|", (ROOT / "docs/guides/backup-restore.md").read_text())
     path = job.volume / "app.db"
     with closing(sqlite3.connect(path)) as database, database:
         database.execute(f"pragma journal_mode = {mode}")

@@ -17,7 +17,12 @@ from swarmbus.features.volume_backups.core.data_items import ProblemKind, Recove
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.core.status import find_recovery
-from swarmbus.features.volume_backups.records import RECOVERY_KEY, UNREACHABLE_EXIT_CODE
+from swarmbus.features.volume_backups.records import (
+    CONSISTENT,
+    RECOVERY_KEY,
+    UNREACHABLE_EXIT_CODE,
+    format_consistency_remedy,
+)
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination, override_settings
 from swarmbus.features.volume_backups.workflows.jobs import find_backup_job, with_forced_upload, with_keep_current
@@ -173,6 +178,20 @@ def test_coverage_counts_unchanged_run_but_no_failed_or_missed_one(swarm):
     assert "volume backup data --to cluster --stop" in live.remedy.text
 
 
+@pytest.mark.parametrize(
+    ("driver", "engine", "has_hook"),
+    [("process", "SQLite", True), ("oci", "SQLite", False), ("process", "Redis", False)],
+)
+def test_sqlite_hook_is_suggested_once_for_native_task_and_keeps_schedule(swarm, driver, engine, has_hook):
+    job, user, hook = swarm.service(JOB).spec, swarm.service("db"), "swarmctl volume copy-sqlite data"
+    users = [replace(user, spec=replace(user.spec, task=replace(user.spec.task, driver=driver)))]
+    warning = format_inconsistency(f"a running {engine} database")
+    assert (f"--before '{hook}'" in format_consistency_remedy("data", job.task, warning, users).text) is has_hook
+    changed = override_settings(job, BackupOptions(before=hook))
+    assert changed.mode == job.mode
+    assert "--stop" in format_consistency_remedy("data", changed.task, warning, users).text
+
+
 def test_events_omit_only_routine_runs(swarm):
     run_job(swarm)
     job, [task] = swarm.service(JOB), swarm.tasks(JOB)
@@ -224,6 +243,13 @@ def test_recovery_uses_predecessor_only_up_to_its_time():
     assert [select(listing, until).as_of for until in (60, 45, 35, 15)] == [50, 40, 20, 10]
     assert select(Listing(failure=ListingFailure.NO_REPOSITORY)).as_of == 20
     assert select(listing, 5).problem.kind is ProblemKind.NO_COPY
+
+
+def test_recovery_names_newest_consistent_copy():
+    snapshots = list_snapshots(40, 50, 60, 70)
+    assert "no consistent copy" in select(Listing(snapshots=snapshots)).details
+    tagged = (replace(each, tags=(*each.tags, CONSISTENT)) for each in snapshots[:2])
+    assert "--from cluster --at 50x" in select(Listing(snapshots=(*tagged, *snapshots[2:]))).details
 
 
 def test_recovery_warns_of_copy_that_is_older_than_its_volume():

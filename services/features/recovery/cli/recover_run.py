@@ -213,8 +213,8 @@ async def _print_report(context: Context, progress: Progress, *, is_json: bool) 
         for record in records:
             output.print_line(f"  {record.name}  {record.type}  {record.value}")
     output.print_line()
-    for remark in sorted(remarks, key=lambda each: each.is_failure):
-        output.print_message(f"{'failed' if remark.is_failure else 'note'}: {remark.text}")
+    for remark in sorted(remarks, key=lambda each: (each.is_failure, each.is_warning)):
+        output.print_message(f"{remark.level}: {remark.text}")
         if remark.remedy:
             output.print_message(f"  hint: {remark.remedy}")
     if is_complete and is_rehearsal:

@@ -42,6 +42,8 @@ class DataResult(Value, frozen=True, kw_only=True):
     problem: str = ""
     remedy: str = ""
     warnings: tuple[str, ...] = ()
+    inconsistency: str = ""
+    """The reason that the restored data may be corrupt."""
 
 
 class ItemProgress(Value, frozen=True, kw_only=True):
@@ -68,6 +70,13 @@ class Remark(Value, frozen=True, kw_only=True):
     text: str
     remedy: str = ""
     is_failure: bool = False
+    is_warning: bool = False
+
+    @property
+    def level(self) -> str:
+        if self.is_failure:
+            return "failed"
+        return "warning" if self.is_warning else "note"
 
 
 class SiteResult(Value, frozen=True, kw_only=True):
@@ -119,6 +128,8 @@ class Progress(Value, frozen=True, kw_only=True):
         yield from self.image_remarks or ()
         for result in (each.result for each in self.items if each.result is not None):
             yield from (Remark(text=text) for text in result.warnings)
+            if result.inconsistency:
+                yield Remark(text=result.inconsistency, remedy=result.remedy, is_warning=True)
             if result.problem:
                 yield Remark(text=result.problem, remedy=result.remedy, is_failure=True)
         verified = self.verification.remarks if self.verification else ()

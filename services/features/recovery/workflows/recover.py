@@ -361,7 +361,14 @@ class _Recovery:
                 problem = limit_text(f"cannot restore {item.kind} {item.name}: {error}")
                 result = replace(result, problem=problem, remedy=limit_text("; ".join(getattr(error, "__notes__", ()))))
             else:
-                return DataResult(kind=item.kind, name=item.name, as_of=done.as_of or None, warnings=done.warnings)
+                return DataResult(
+                    kind=item.kind,
+                    name=item.name,
+                    as_of=done.as_of or None,
+                    warnings=done.warnings,
+                    inconsistency=done.inconsistency,
+                    remedy=done.remedy,
+                )
         return result
 
     async def _restore_services(self, plan: RecoveryPlan) -> None:

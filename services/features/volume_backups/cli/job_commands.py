@@ -111,8 +111,19 @@ async def _print_snapshot_file(context: Context, flags: argparse.Namespace) -> N
         context.output.print_line(restoring.read_snapshot_file(repository, flags.snapshot, flags.path))
 
 
-def _add_repository_arguments(parser: CommandParser) -> None:
+def _add_volume_argument(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
+
+
+async def _copy_sqlite_databases(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.volume_backups.programs import sqlite_copies  # noqa: PLC0415 - loaded only for this subcommand
+
+    for line in sqlite_copies.copy_databases(sqlite_copies.find_mounted_volume(flags.volume, os.environ)):
+        context.output.print_line(line)
+
+
+def _add_repository_arguments(parser: CommandParser) -> None:
+    _add_volume_argument(parser)
     parser.add_argument("where", metavar="LOCATION", help="location of the backups")
     parser.add_argument(
         "port",
@@ -143,6 +154,7 @@ COMMANDS = tuple(
         ("inspect-repository", "print backups or the failure to list them", _add_repository_arguments, _print_listing),
         ("probe", "verify that a destination accepts backups", _add_repository_arguments, _probe_destination),
         ("read-file", "print a file of a snapshot", _add_read_file_arguments, _print_snapshot_file),
+        ("copy-sqlite", "write consistent copies of SQLite databases", _add_volume_argument, _copy_sqlite_databases),
         ("store", "store other nodes' backups", _add_backup_store_arguments, _serve_backup_store),
     )
 )

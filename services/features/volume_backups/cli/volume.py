@@ -85,7 +85,7 @@ def _add_backup_arguments(parser: CommandParser) -> None:
 
 
 async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.workflows.backup import parse_backup_options, run_backup  # noqa: PLC0415 - slow to import
+    from swarmbus.features.volume_backups.workflows import backup  # noqa: PLC0415 - slow to import
 
     reading = ErrorCollector()
     options = BackupOptions(
@@ -96,7 +96,7 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
         before=flags.before,
         after=flags.after,
     )
-    options = parse_backup_options(reading, options, flags.keep, flags.secret, flags.secret_rm)
+    options = backup.parse_backup_options(reading, options, flags.keep, flags.secret, flags.secret_rm)
     # Reject an empty --schedule, so that an unset shell variable can't remove the schedule.
     if flags.schedule == "" and not flags.no_schedule:
         reading.parse_or_default(parse_cron_expression, flags.schedule, "--schedule", None)
@@ -107,7 +107,9 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
         if is_both:
             reading.add_error(name, f"conflicts with {name.replace('no-', '')}", hint="use only one of them")
     reading.raise_if_errors()
-    result = await run_backup(context, flags.volume, options, detach=flags.detach, keep_current=flags.keep_current)
+    result = await backup.run_backup(
+        context, flags.volume, options, detach=flags.detach, keep_current=flags.keep_current
+    )
     saved, mode = result.snapshot, result.job.spec.mode
     if saved is None:
         context.output.print_line(result.job.name)
@@ -118,7 +120,9 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
     if result.warning:
         context.output.print_to_stderr(f"warning: {result.warning}")
     if reports_inconsistency(result.warning):
-        context.output.print_to_stderr(f"  hint: {format_consistency_remedy(flags.volume, is_cluster=is_cluster)}")
+        services = await context.client.services.list()
+        remedy = format_consistency_remedy(flags.volume, result.job.spec.task, result.warning, services)
+        context.output.print_to_stderr(f"  hint: {remedy}")
     if other := parse_conflicting_snapshot(result.warning):
         context.output.print_to_stderr(f"  hint: {format_branch_remedy(flags.volume, other, is_cluster=is_cluster)}")
     if isinstance(mode, ReplicatedJob) and mode.schedule is None:

@@ -30,6 +30,7 @@ from swarmbus.features.volume_backups.records import (
     OVERRIDES_LABEL,
     SAVE,
     SKIP_UNCHANGED,
+    format_sqlite_hook,
 )
 from swarmbus.features.volume_backups.spec.options import NIGHTLY, build_backup_schedule
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
@@ -297,7 +298,7 @@ def choose_default_cron(copy: VolumeCopy) -> str:
     """Return a schedule that suits the cost of a run: a stop is downtime, and a hook usually writes a full dump."""
     if copy.stop:
         return NIGHTLY
-    return HOURLY if copy.before or copy.after else EVERY_FIVE_MINUTES
+    return HOURLY if copy.after or copy.before not in {"", format_sqlite_hook(copy.name)} else EVERY_FIVE_MINUTES
 
 
 def _build_volume_job(destination: ClusterDestination, key: VolumeKey, own: Service | None) -> ServiceSpec:

@@ -64,3 +64,6 @@ class RecoveredItem(Value, frozen=True, kw_only=True):
     as_of: float
     """The time of the restored data, or 0 if it didn't come from a copy."""
     warnings: tuple[str, ...] = ()
+    inconsistency: str = ""
+    """The reason that the restored data may be corrupt."""
+    remedy: str = ""

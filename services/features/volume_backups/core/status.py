@@ -193,15 +193,14 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     if attempts and reports_inconsistency(attempts[0].status.error):
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         since = attempts[0].status.applied_at
-        return build_problem(
-            BACKUP_INCONSISTENT, description, format_consistency_remedy(ref, is_cluster=is_cluster), since
-        )
+        remedy = format_consistency_remedy(ref, job.spec.task, attempts[0].status.error, view.services.values())
+        return build_problem(BACKUP_INCONSISTENT, description, remedy, since)
     if engine := _find_dumped_database(view, job, backup):
         description = (
             f"the backups of {name} are not consistent: they have the files of a running {engine} database, which can "
             "be corrupt after a restore, and a restore doesn't load the dump"
         )
-        return build_problem(BACKUP_INCONSISTENT, description, format_consistency_remedy(ref, is_cluster=is_cluster))
+        return build_problem(BACKUP_INCONSISTENT, description, format_consistency_remedy(ref, job.spec.task))
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if failure := parse_restore_test_failure(restore_test):
         description = f"the last restore test of {name} failed, {failure}"

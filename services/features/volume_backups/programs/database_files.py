@@ -100,6 +100,12 @@ def find_databases(volume: Path, is_changed: IsChanged, *, is_in_use: bool = Tru
     return sorted(found, key=lambda each: each.path)
 
 
+def list_sqlite_files(volume: Path) -> list[Path]:
+    """Return all SQLite databases in a volume, except consistent copies."""
+    paths = (directory / name for directory, entries in _walk(volume) for name in entries)
+    return sorted(x for x in paths if x.suffix != CONSISTENT_SUFFIX and _read_header(x).startswith(_SQLITE_HEADER))
+
+
 def _find_server(directory: Path, entries: _Entries, is_changed: IsChanged, *, is_in_use: bool) -> Iterator[Database]:
     for engine, names, lock in _SERVERS:
         if entries.keys() >= names:

@@ -29,6 +29,7 @@ from swarmbus.features.volume_backups.records import (
     HAS_DUMP,
     HAS_FILES,
     PREFERS_DUMP,
+    format_sqlite_hook,
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, is_cluster_job
@@ -331,7 +332,7 @@ async def select_backup(context: Context, job: Service, volume: str, at: str | N
         context.output.print_to_stderr(f"warning: {problem.what}")
     listed = (job.job_status or JobStatus()).saved
     before = get_job_settings(job.spec).before
-    has_database = CONSISTENT_SUFFIX in before
+    has_database = CONSISTENT_SUFFIX in before or format_sqlite_hook("") in before
     if problem is not None and problem.backup_state == BACKUP_INCONSISTENT:
         context.output.print_to_stderr(f"warning: {problem.what}")
         has_database = True

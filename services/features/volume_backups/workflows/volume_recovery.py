@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
-from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, list_open_branches
+from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, Snapshot, list_open_branches
 from swarmbus.features.volume_backups.core.cluster_jobs import (
     VOLUME_KIND,
     list_plain_volumes,
@@ -27,7 +27,7 @@ from swarmbus.features.volume_backups.core.data_items import (
     RecoverySource,
 )
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
-from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, PREFERS_DUMP
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, CONSISTENT, PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
 from swarmbus.features.volume_backups.workflows import cluster_copies, restore
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound
@@ -36,7 +36,8 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.remedy import Placeholder, suggest, swarmctl
+from swarmbus.kit.model.status.legacy_text import reports_inconsistency
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
@@ -56,6 +57,7 @@ from swarmbus.operations.local_volumes import list_volume_copies
 class _Details(Value, frozen=True, kw_only=True):
     slot: int = 0
     warnings: tuple[str, ...] = ()
+    inconsistency_remedy: str = ""
 
 
 async def list_volume_items(
@@ -131,7 +133,8 @@ async def select_item(
         limit = "" if selection == SnapshotSelector() else f" at or before {format_timestamp(selection.until)}"
         text = f"volume {key.name} has no backup{limit}"
         return replace(item, problem=ItemProblem(kind=ProblemKind.NO_COPY, text=text, remedy=remedy))
-    *others, head = (each.head for each in list_open_branches(found.listing.snapshots, found.selection.until))
+    branches = list_open_branches(found.listing.snapshots, found.selection.until)
+    *others, head = (each.head for each in branches)
     if pinned is None and found.listing.is_partial and head.created_at <= deployed_at:
         text = f"a snapshot of volume {key.name} is unreadable, and the others are from an earlier volume"
         return replace(item, problem=ItemProblem(kind=ProblemKind.UNREADABLE, text=text, remedy=remedy))
@@ -139,14 +142,16 @@ async def select_item(
     if pinned is not None and head.created_at < pinned.held.made_at:
         since = format_timestamp(pinned.held.made_at)
         warnings.append(f"{key.name} has its data from before it was recreated, moved, or restored at {since}")
-    for other in others:
-        at = other.id[:TOKEN_LENGTH]
-        command = swarmctl("volume restore", ref, "--from", CLUSTER_DESTINATION, "--at", at, "--as", f"{key.name}-{at}")
-        warnings.append(
-            f"{key.name} was emptied, rolled back, or recreated: to get its data of "
-            f"{format_timestamp(other.created_at)}, run {command}"
-        )
-    details = _Details(slot=pinned.slot if pinned else 0, warnings=tuple(warnings))
+    warnings.extend(
+        f"{key.name} was emptied, rolled back, or recreated: to get its data of "
+        f"{format_timestamp(other.created_at)}, run {_format_restore(key, other)}"
+        for other in others
+    )
+    details = _Details(
+        slot=pinned.slot if pinned else 0,
+        warnings=tuple(warnings),
+        inconsistency_remedy=_suggest_consistent_copy(key, branches[-1].snapshots),
+    )
     return replace(
         item,
         source=found.source,
@@ -155,6 +160,22 @@ async def select_item(
         as_of=head.created_at,
         details=msgspec.json.encode(details).decode(),
     )
+
+
+def _format_restore(key: VolumeKey, snapshot: Snapshot) -> Remedy:
+    ref, at = get_volume_reference_names(key)[1], snapshot.id[:TOKEN_LENGTH]
+    return swarmctl("volume restore", ref, "--from", CLUSTER_DESTINATION, "--at", at, "--as", f"{key.name}-{at}")
+
+
+def _suggest_consistent_copy(key: VolumeKey, snapshots: Sequence[Snapshot]) -> str:
+    """Return the remedy if the last snapshot of a branch is inconsistent."""
+    for each in reversed(snapshots[:-1]):
+        if CONSISTENT in (each.tags or ()) and not each.lineage.is_empty:
+            return (
+                f"check the data. The newest consistent copy is from {format_timestamp(each.created_at)}: to restore "
+                f"it as a new volume, run {_format_restore(key, each)}"
+            )
+    return "check the data, because no consistent copy was found"
 
 
 async def recover_volume(
@@ -187,8 +208,11 @@ async def recover_volume(
     # The job is the only proof of where the data came from, so it is removed last.
     with suppress(NotFound):
         await context.client.services.remove(job.id)
-    warnings = (f"{key.name}: {restored.warning}",) if restored.warning else ()
-    return RecoveredItem(as_of=restored.snapshot.at, warnings=(*details.warnings, *warnings))
+    done = RecoveredItem(as_of=restored.snapshot.at, warnings=details.warnings)
+    warning = f"{key.name}: {restored.warning}"
+    if reports_inconsistency(restored.warning):
+        return replace(done, inconsistency=warning, remedy=details.inconsistency_remedy)
+    return replace(done, warnings=(*done.warnings, warning)) if restored.warning else done
 
 
 async def _find_job_to_resume(context: Context, key: VolumeKey, snapshot_id: str) -> Service | None:

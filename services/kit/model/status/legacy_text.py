@@ -411,6 +411,10 @@ def reports_inconsistency(message: str) -> bool:
     return message.startswith(_INCONSISTENT)
 
 
+def reports_live_sqlite(message: str) -> bool:
+    return message.startswith(f"{_INCONSISTENT}: it has the files of a running SQLite database")
+
+
 def parse_dump_path(message: str) -> str:
     """Return the path inside the volume of the dump that a task's message names, or an empty string."""
     found = _DUMP.search(message) if reports_inconsistency(message) else None
