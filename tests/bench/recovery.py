@@ -28,7 +28,7 @@ from pathlib import Path
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from tests.bench.databases import CLOCK, SCALE_BYTES, TIMEOUT_S, Bench
-from tests.support.clients.shop_orders import list_lost_orders, place_orders, request
+from tests.support.clients.shop_orders import list_lost_orders, request, submit_orders
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 from tests.support.nodes.database_cluster import DatabaseCluster, database_cluster
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
@@ -109,7 +109,7 @@ def measure_idle_requests(storage: Storage, idle_s: float) -> None:
 
 
 def destroy_under_load(bench: Bench, storage: Storage, load_s: float) -> dict[int, float]:
-    with place_orders(storage.curl, f"http://{bench.cluster.hosts.address(0)}:8080") as orders:
+    with submit_orders(storage.curl, f"http://{bench.cluster.hosts.address(0)}:8080") as orders:
         started_at, before, age_s, copied_at = CLOCK.wall(), storage.count_requests(), 0.0, CLOCK.wall()
         while CLOCK.wall() < started_at + load_s:
             time.sleep(3)  # sleep: sampling interval

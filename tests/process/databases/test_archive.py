@@ -189,8 +189,10 @@ def test_archiver_resumes_after_gap_and_keeps_earlier_history(lab: Lab) -> None:
     in_gap = lab.insert("in-gap")
     # The slot lags behind the archive, so it can be lost while the server still has all the WAL that the archive needs.
     segment = lab.server.query_as_superuser("select pg_walfile_name(pg_current_wal_lsn())")
-    kept = f"select pg_switch_wal() \\g /dev/null\ncheckpoint; select name from pg_ls_waldir() where name = '{segment}'"
-    wait_until(lambda: not lab.server.query_as_superuser(kept), "the server has deleted the segment")
+    retained = (
+        f"select pg_switch_wal() \\g /dev/null\ncheckpoint; select 1 from pg_ls_waldir() where name = '{segment}'"
+    )
+    wait_until(lambda: not lab.server.query_as_superuser(retained), "the server has deleted the segment")
     lab.server.query_as_superuser("alter system reset all; select pg_reload_conf()")
 
     lab.archiver.start().catch_up()

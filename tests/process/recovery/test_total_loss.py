@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.databases.records import Engine
-from tests.support.clients.shop_orders import list_lost_orders, place_orders, request
+from tests.support.clients.shop_orders import list_lost_orders, request, submit_orders
 from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.hosts.netns import BridgedHosts
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
@@ -151,7 +151,7 @@ def run_and_destroy_cluster(directory: Path, hosts: EngineHosts, bucket: str) ->
         owner.swarmctl(f"cluster update --acme-directory {acme.directory} --acme-contact owner@example.org")
         deploy_workloads(owner, bucket)
         page = wait_until(lambda: request(curl, f"https://{SITE}/"), "the site has its certificate", 60)
-    with place_orders(curl, f"https://{SITE}") as orders:
+    with submit_orders(curl, f"https://{SITE}") as orders:
         wait_until(lambda: len(orders) >= 10, "the first orders")
         copied_at = owner.wait_for_copies({"shop_db": time.time()})["shop_db"]
         owner.swarmctl("backup status")

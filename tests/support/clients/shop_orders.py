@@ -22,7 +22,7 @@ def request(curl: Sequence[str], *arguments: str) -> str | None:
 
 
 @contextmanager
-def place_orders(curl: Sequence[str], url: str) -> Iterator[dict[int, float]]:
+def submit_orders(curl: Sequence[str], url: str) -> Iterator[dict[int, float]]:
     """Place orders until the context exits. Yields the Unix time of each acknowledgment, by the order's number."""
     acknowledged: dict[int, float] = {}
     stopping = threading.Event()
