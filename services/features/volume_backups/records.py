@@ -36,7 +36,8 @@ SKIP_UNCHANGED: Final = "SWARMBUS_BACKUP_SKIP_UNCHANGED"
 """The environment variable that, unless it is empty, makes a job upload unchanged data only once a day.
 
 A run with unchanged data contacts nothing, and reports the snapshots and the warning of the last upload again. So if
-a task completes with ``status.saved``, the last of those has the data as of that task. A new value forces an upload.
+a task completes with ``status.saved``, the last of those has the data as of that task. A new value forces an upload,
+which creates the repository again if it has been deleted.
 """
 CLUSTER_RETENTION: Final = ("--keep-last=30", "--keep-hourly=48", "--keep-daily=10")
 """The retention policy at the cluster's destination. Hours and days without a snapshot don't count."""

@@ -75,6 +75,6 @@ def test_backups_are_enabled_repaired_and_disabled_over_remote_api(tmp_path: Pat
         backup(cluster, "disable")
         wait_until(lambda: "backup" not in cluster.swarmctl("service", "ls").stdout, "the services are removed")
         cluster.swarmctl("secret", "rm", MASTER_KEY_SECRET)
-        assert "key" in backup(cluster, "enable", "--kit", str(tmp_path / "other.kit"), fails=True)
+        assert "another recovery kit" in backup(cluster, "enable", "--kit", str(tmp_path / "other.kit"), fails=True)
         backup(cluster, *enable)
         assert read_kit(kit) == first

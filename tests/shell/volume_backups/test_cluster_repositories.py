@@ -89,9 +89,9 @@ def test_unchanged_volume_is_uploaded_daily_or_with_new_settings(job: Job, monke
         save(job)
     assert not save(job)
     assert {*job.reported_ids()} == job.stored_ids()
-    (job.base_dir / "secrets" / "AWS_ACCESS_KEY_ID").write_text("rotated")
-    assert save(job)
     monkeypatch.setenv(SKIP_UNCHANGED, "2")
+    assert save(job)
+    (job.base_dir / "secrets" / "AWS_ACCESS_KEY_ID").write_text("rotated")
     assert sum("/keys/ " in each for each in save(job)) == 3, "restic starts to upload, to tag, and to verify"
     assert save(job, DAY_S)
     assert not save(job, DAY_S)
@@ -104,14 +104,22 @@ def test_change_during_upload_causes_another_upload(job: Job) -> None:
     assert job.save().id != job.save().id
 
 
+def test_requested_upload_replaces_deleted_repository(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = job.save()
+    job.stored.rename(job.base_dir / "away")
+    monkeypatch.setenv(SKIP_UNCHANGED, "2")
+    assert job.save().id != first.id
+    assert (job.stored / "config").exists()
+
+
 def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploading, "_check_databases", lambda *_: ["inconsistent"])
     save(job)
     assert not save(job)
     assert job.message() == "inconsistent"
     away = job.stored.rename(job.base_dir / "away")
-    for request in ("2", "1"):
-        monkeypatch.setenv(SKIP_UNCHANGED, request)
+    for tags in ("other", ""):
+        monkeypatch.setenv(EXTRA_TAGS, tags)
         with pytest.raises(Unavailable, match="is missing from DESTINATION:"):
             save(job)
         assert "is missing from DESTINATION:" in job.message()

@@ -11,7 +11,7 @@ Invariants:
 
 - Only accepted snapshots are treated as backups (``Repository.snapshots``). Snapshots from releases that don't use
   ``PENDING`` are treated as accepted.
-- A repository is never created at a destination where one existed before.
+- A repository is created at a destination where one existed before only on request (``records.SKIP_UNCHANGED``).
 - With ``RECOVERY_KEY``, listing, verifying, and restoring write nothing to the destination, and ignore its locks.
 """
 
@@ -60,7 +60,7 @@ from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.portable import memfd_create
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, write_atomic
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 _CERTIFICATE_DIRECTORIES: Final = ("/etc/ssl/certs", "/etc/pki/tls/certs")
@@ -177,6 +177,8 @@ class ResticRepository:
         """
         self.was_opened = self._seen.exists() and self._seen.read_text() == where
         """Whether an earlier command on this node has opened the repository."""
+        self._request = environment.get(records.SKIP_UNCHANGED, "")
+        self._request_file = self._cache / f"{self.destination_id}.request"
         self._bucket_marker = self._cache / f"{self.destination_id}.bucket"
         self._is_bucket = False
         self._hint = ""
@@ -185,6 +187,11 @@ class ResticRepository:
         self.upload_record = self._cache / f"{self.destination_id}.upload"
         self._marker_host = f"{name}:markers"
         self._stall_s = stall_s
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a new cluster job or a user's command has started this run, and it hasn't opened the repository."""
+        return self._request not in {"", read_text_or_empty(self._request_file)}
 
     def _build_repository_url(self, destination: Destination, port: int | None) -> str:
         if isinstance(destination, NodeDestination):
@@ -340,10 +347,11 @@ class ResticRepository:
         process = self._run_until_exit_or_stall(*_LIST, "--no-lock", is_urgent=True)
         listing = SnapshotListing([], [], [], is_partial=False)
         if process.code and process.is_repository_missing:
-            if self.was_opened:
+            if self.was_opened and not self.is_requested:
+                step = "enable the backups again" if self._request else f"remove {self._seen} on the volume's node"
                 raise Unavailable(
                     f"the repository of {self.name} is missing from {self._where}: check that its disk is mounted, or"
-                    f" remove {self._seen} on the volume's node to start a new repository"
+                    f" {step} to start a new repository"
                 )
             process = self._run_until_exit_or_stall("init", "-q", is_urgent=True)
             if process.code:
@@ -359,6 +367,8 @@ class ResticRepository:
             else:
                 self._bucket_marker.unlink(missing_ok=True)
             write_atomic(self._seen, self._where.encode())
+        if self.is_requested:
+            write_atomic(self._request_file, self._request.encode())
         return listing
 
     def _explain_failure_to_open(self, process: ResticProcess) -> Unavailable:

@@ -147,7 +147,7 @@ def _upload(
     *,
     is_quiesced: bool,
 ) -> UploadRecord:
-    known = last.backups if last.has_recent_listing(now) else repository.open().backups
+    known = last.backups if last.has_recent_listing(now) and not repository.is_requested else repository.open().backups
     earlier = [each for each in known if each.series == repository.series]
     bookmarks = repository.open_bookmarks(directory).read()
     lineage, tags = _record_lineage(repository, directory, earlier, now)
