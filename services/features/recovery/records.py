@@ -110,6 +110,8 @@ class Status(Value, frozen=True, kw_only=True):
     unavailable: tuple[str, ...] = ()
     """The services that the last state records as unavailable."""
     catalog_checked_at: float = 0.0
+    emptied_at: float = 0.0
+    """When the leader last found its states deleted. The next check of the catalog restarts the cluster jobs."""
     recovered_by: str = ""
     """The ID of another cluster that was recovered from this one's backups."""
 

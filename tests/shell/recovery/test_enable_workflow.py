@@ -119,7 +119,7 @@ def test_enable_restarts_uploader_only_after_failure(
     cluster = Cluster()
     cluster.record_upload(error=error)
     monkeypatch.setattr("tests.support.components.user_requests.CLUSTER", cluster.state.cluster)
-    monkeypatch.setattr(enable, "_run_jobs", AsyncMock())
+    monkeypatch.setattr(enable, "run_jobs", AsyncMock())
     monkeypatch.setattr(enable, "fetch_report", AsyncMock(return_value=cluster.report))
     session, probe.return_value = Session(tmp_path, *list_objects(cluster.state)), ("cluster",)
     session.enable(None)

@@ -297,3 +297,12 @@ def test_inconsistent_copy_is_issue() -> None:
     cluster.record_upload()
     [issue] = issues(cluster)
     assert "--to cluster --stop" in issue.remedy
+
+
+def test_volume_has_no_copy_when_destination_was_emptied() -> None:
+    cluster = Cluster()
+    cluster.finish_jobs()
+    cluster.record_upload()
+    assert all(each.as_of for each in cluster.report.items)
+    cluster.store(replace(get_status(cluster.state, cluster.settings), emptied_at=cluster.now))
+    assert [each.name for each in cluster.report.items if not each.as_of] == ["data"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock, call
 
 import msgspec
 import pytest
@@ -31,6 +32,7 @@ from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.fakes.state_store import MASTER_KEY, UploadingCluster
 from tests.support.running import run_async
+from tests.unit.recovery.test_enabled_backups import Cluster as EnabledCluster
 
 DAY = 86400.0
 IMAGE = f"127.0.0.1:4252/shop/web:1@sha256:{'a' * 64}"
@@ -233,3 +235,19 @@ def test_cluster_selection_never_falls_back_silently() -> None:
         select_cluster([old, replace(new, states=())])
     with pytest.raises(NotFound, match="backups from 1970-01-02"):
         select_cluster([old, new], at=5.0)
+
+
+def test_emptied_destination_restarts_jobs_once_despite_leader_change() -> None:
+    cluster, [job] = Cluster(), EnabledCluster().jobs
+    services = cluster.context.client.services
+    services.list.return_value.append(job)
+    services.remove = AsyncMock(side_effect=[Unavailable("no leader"), None])
+    cluster.upload_after(0)
+    assert not services.remove.mock_calls
+    cluster.saved.clear()
+    cluster.upload_after(DAY)
+    for _ in range(2):
+        cluster.change_leader()
+        cluster.upload_after(30, 30, DAY)
+        assert services.remove.mock_calls == [call(job.id)] * 2
+    assert not cluster.status.state.error

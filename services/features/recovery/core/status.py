@@ -150,7 +150,7 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
         remedy = suggest("deploy their stacks again, or run ", swarmctl("image push", Placeholder("IMAGE")))
         problem = f"these images are not backed up, because no node supplied them: {names}"
         images = replace(images, problem=problem, remedy=remedy, is_warning=True)
-    found = (state, images, *list_coverage(view, now, settings.enabled_at))
+    found = (state, images, *list_coverage(view, now, max(settings.enabled_at, status.emptied_at)))
     return [replace(each, problem=hide_destination(each.problem, settings.format_location())) for each in found]
 
 

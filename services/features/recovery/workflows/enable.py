@@ -115,7 +115,7 @@ async def _apply_settings(
     if was_emptied:
         context.output.print_to_stderr(f"warning: {to} has lost this cluster's backups, so they start again")
     if is_running and (was_emptied or any(each.is_failing for each in before.items)):
-        await _run_jobs(context, was_emptied=was_emptied)
+        await run_jobs(context, was_emptied=was_emptied)
     if known is not None and known.to != to:
         context.output.print_to_stderr(f"earlier backups remain in {known.to}: recover them with --from {known.to}")
 
@@ -238,7 +238,7 @@ async def _remove_unused_keys(context: Context, key: str) -> None:
                 await context.client.secrets.remove(name)
 
 
-async def _run_jobs(context: Context, *, was_emptied: bool) -> None:
+async def run_jobs(context: Context, *, was_emptied: bool) -> None:
     """Upload all volumes now, except those whose jobs stop a service."""
     for job in await context.client.services.list():
         if is_cluster_job(job.spec) and not (job.spec.task.copies and job.spec.task.copies.stop):

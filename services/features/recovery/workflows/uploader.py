@@ -22,6 +22,7 @@ from swarmbus.features.recovery.core.state_capture import REFRESH_S, CapturedSta
 from swarmbus.features.recovery.core.store_service import Prune, SaveImages, StoreReply
 from swarmbus.features.recovery.records import Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import state_store
+from swarmbus.features.recovery.workflows.enable import run_jobs
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.stored_operations import limit_text
@@ -166,8 +167,8 @@ class Uploader:
         details, status = captured.details, self._status
         parts = await asyncio.to_thread(captured.build_parts)
         is_first = await state_store.save_state(self._context, self._destination, parts, details, self._key)
-        if is_first and status.state.as_of:  # The destination was emptied, so the images are gone too.
-            await self._update(images=UploadStatus())
+        if is_first and status.state.as_of:  # The destination was emptied, so all other copies are gone too.
+            await self._update(images=UploadStatus(), emptied_at=details.at, catalog_checked_at=0.0)
         is_checked = self._has_read_catalog and not has_elapsed(status.catalog_checked_at, REFRESH_S, details.at)
         if is_first or status.state.error or not is_checked:
             await self._check_catalog(captured)
@@ -182,6 +183,8 @@ class Uploader:
         recovered_by = await state_store.register_cluster(
             self._context, self._destination, captured.details.cluster_id, predecessors, self._key
         )
+        if self._status.emptied_at and not self._status.catalog_checked_at:
+            await run_jobs(self._context, was_emptied=True)  # A job with unchanged data doesn't detect the loss.
         self._has_read_catalog = True
         await self._update(catalog_checked_at=captured.details.at, recovered_by=recovered_by)
 
