@@ -16,7 +16,7 @@ _PLANTED = """
 import os, re, signal, time
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper as _Reap
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.shell import control as _control
+from swarmbus.dispatcher.core.local_volumes import requests as _volumes
 
 
 def _fail(template, bug):
@@ -58,12 +58,12 @@ def _plan(self, view, keys, now, plan=TaskStatusLoop.plan):
     return (yield from result) if hasattr(result, "send") else result
 
 
-def _list_volumes(state, filters, list_volumes=_control.list_with_backups):
+def _list_volumes(state, filters, list_volumes=_volumes.list_with_backups):
     run_to_completion(_visit(state, "read "))
     return list_volumes(state, filters)
 
 
-_Reap.load, TaskStatusLoop.plan, _control.list_with_backups = _load, _plan, _list_volumes
+_Reap.load, TaskStatusLoop.plan, _volumes.list_with_backups = _load, _plan, _list_volumes
 """
 
 
