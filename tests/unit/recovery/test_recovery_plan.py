@@ -15,7 +15,7 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUM
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.recovery.core.plan import plan_recovery
 from swarmbus.features.recovery.core.plan_holds import find_workers
-from swarmbus.features.recovery.core.plan_placement import place_items
+from swarmbus.features.recovery.core.plan_placement import assign_nodes
 from swarmbus.features.volume_backups.core.data_items import DataItem
 from swarmbus.features.volume_backups.records import SAVE
 from swarmbus.kit.errors import FailedPrecondition
@@ -419,7 +419,7 @@ def test_rehearsal_starts_service_whose_host_name_site_uses(setting, is_needed):
     assert find_workers([web, api], {}) == (set() if is_needed else {"api"})
 
 
-def place(saved, sizes, free, **description):
+def assign(saved, sizes, free, **description):
     items = [
         DataItem(kind="volume", name=name, volumes=(replace(DATA, name=name),), required_bytes=size * GIB)
         for name, size in sizes.items()
@@ -427,25 +427,25 @@ def place(saved, sizes, free, **description):
     host = HostUsage(cpus=1, busy_millicpus=0, memory_bytes=1, used_memory_bytes=0)
     disks = {name: DiskUsage(path="/state", size_bytes=100 * GIB, free_bytes=size * GIB) for name, size in free.items()}
     nodes = [replace(each, description=replace(each.description, **description)) for each in map(a_node, free)]
-    return place_items(items, saved, nodes, [NodeUsage(node_id=x, host=host, disks=(disks[x],)) for x in free])
+    return assign_nodes(items, saved, nodes, [NodeUsage(node_id=x, host=host, disks=(disks[x],)) for x in free])
 
 
 def test_placement_keeps_volumes_of_task_together_and_checks_space():
     saved = save(a_cluster(a_service_spec(task=a_task({"mounts": (a_volume("aa"), a_volume("bb"))}))))
-    assert place(saved, {"aa": 6, "cc": 7, "bb": 6}, {"x": 10, "y": 15}) == ["y", "x", "y"]
+    assert assign(saved, {"aa": 6, "cc": 7, "bb": 6}, {"x": 10, "y": 15}) == ["y", "x", "y"]
     with pytest.raises(FailedPrecondition, match="/state on node x has 10GiB free, and needs at least 14GiB"):
-        place(saved, {"aa": 6, "bb": 6}, {"x": 10, "y": 10})
+        assign(saved, {"aa": 6, "bb": 6}, {"x": 10, "y": 10})
 
 
 def test_placement_spreads_volumes_of_slots():
     saved = save(a_cluster(a_service_spec(replicas=3, task=a_task({"mounts": (a_volume("v{{.Task.Slot}}"),)}))))
-    assert place(saved, {"v1": 1, "v2": 1, "v3": 1}, dict.fromkeys("xyz", 50)) == ["x", "y", "z"]
+    assert assign(saved, {"v1": 1, "v2": 1, "v3": 1}, dict.fromkeys("xyz", 50)) == ["x", "y", "z"]
 
 
 def test_placement_rejects_missing_driver_or_architecture():
     task = a_task(placement=specs.Placement(platforms=(specs.Platform(architecture="amd64"),)))
     saved = save(a_cluster(a_service_spec(task=task)))
     with pytest.raises(FailedPrecondition, match="the fake driver"):
-        place(saved, {}, {"x": 50}, drivers=("process",), engine=replace(a_node("x").description.engine, name=""))
+        assign(saved, {}, {"x": 50}, drivers=("process",), engine=replace(a_node("x").description.engine, name=""))
     with pytest.raises(FailedPrecondition, match="amd64"):
-        place(saved, {}, {"x": 50}, platform=specs.Platform(architecture="aarch64", os="linux"))
+        assign(saved, {}, {"x": 50}, platform=specs.Platform(architecture="aarch64", os="linux"))

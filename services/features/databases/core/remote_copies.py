@@ -33,7 +33,7 @@ class CopyTags(Value, frozen=True, kw_only=True):
     is_confined: bool
     extensions: str = ""
     first_volume: str = ""
-    """The instance with which this history of promotions and upgrades began, if it is another one.
+    """The instance with which this history of promotions and upgrades started, if it is another one.
 
     At the cluster's destination, this is the ID of the server's service.
     """

@@ -71,7 +71,7 @@ def iter_slot_volumes(service: Service) -> Iterator[set[VolumeKey]]:
         yield {each.key for each in list_slot_volume_mounts(service.spec, service.id, slot)}
 
 
-def place_items(
+def assign_nodes(
     items: Sequence[DataItem],
     saved: Sequence[Object],
     nodes: Sequence[Node],

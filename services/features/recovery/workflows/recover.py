@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.core.catalog import SavedCluster, select_cluster
 from swarmbus.features.recovery.core.plan import RecoveryPlan, describe_user_access, plan_recovery
-from swarmbus.features.recovery.core.plan_placement import list_usable_nodes, place_items
+from swarmbus.features.recovery.core.plan_placement import assign_nodes, list_usable_nodes
 from swarmbus.features.recovery.core.progress import (
     PROGRESS_NAME,
     DataResult,
@@ -246,7 +246,7 @@ class _Recovery:
         items = [each for each in await self._list_items(is_first=is_first) if (each.kind, each.name) not in entries]
         image_bytes = self._state.image_bytes if progress.image_remarks is None else 0
         usable = {each.id for each in list_usable_nodes(nodes)}
-        placed = place_items(items, self._objects, nodes, await self._fetch_usage(usable), image_bytes=image_bytes)
+        placed = assign_nodes(items, self._objects, nodes, await self._fetch_usage(usable), image_bytes=image_bytes)
         for item, node_id in zip(items, placed, strict=True):
             # An item keeps its node, which may already have the other volumes of its task.
             earlier = known.get((item.kind, item.name))

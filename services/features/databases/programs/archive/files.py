@@ -3,7 +3,7 @@
 ::
 
     archive.json                        the manifest
-    progress.json                       what the archiver last found, for the jobs that copy the archive
+    progress.json                       the archiver's latest status, for the jobs that copy the archive
     saved/SEGMENT.partial               copies of unfinished segments
     server/base/ID/base.tar.zst         the base backups; formats 1 and 2 have the directory ``data`` instead
     server/streaming/SEGMENT[.partial]  the WAL that pg_receivewal writes
