@@ -1,0 +1,128 @@
+"""Applies an application's domains and maintenance mode to the spec of its site.
+
+Labels list what was added, so that it can be removed without the stack file.
+
+Invariant: a domain has the access controls of the site's port.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.networking.ingress import ANY, LABELS, effective_port, get_routed_hostnames
+from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode
+
+DOMAINS_LABEL: Final = "swarmbus.domains"
+"""The label that lists the hosts that were added to a service's HTTPS port, separated by spaces."""
+MAINTENANCE_LABEL: Final = "swarmbus.maintenance"
+"""The label that lists the target ports that were put in maintenance mode, separated by spaces."""
+HTTPS_PORT: Final = 443
+
+
+def with_domains(spec: ServiceSpec, domains: Sequence[str], *, maintenance: bool | None = False) -> ServiceSpec:
+    """Return the spec with these settings instead of its earlier ones.
+
+    Raises FailedPrecondition if its ports can't have them.
+    """
+    spec = without_domains(spec)
+    spec = _add_domains(spec, domains) if domains else spec
+    return _add_maintenance(spec) if maintenance else spec
+
+
+def without_domains(spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec with only the hosts and the maintenance mode that its stack file sets."""
+    labels = dict(spec.annotations.labels)
+    for target in labels.pop(MAINTENANCE_LABEL, "").split():
+        labels.pop(f"{LABELS}{target}.maintenance", None)
+    added, port = labels.pop(DOMAINS_LABEL, "").split(), find_https_port(spec)
+    spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+    if not added or port is None:
+        return spec
+    if hosts := [each for each in _get_http(spec, port).hosts if each not in added]:
+        return _with_hosts(spec, port, hosts)
+    return _with_ports(spec, (each for each in spec.endpoint.ports if each is not port))
+
+
+def find_https_port(spec: ServiceSpec) -> PortConfig | None:
+    return next((each for each in _list_routed_ports(spec) if each.published_port == HTTPS_PORT), None)
+
+
+def is_in_maintenance(spec: ServiceSpec) -> bool:
+    return any(_get_http(spec, port).maintenance for port in spec.endpoint.ports)
+
+
+def _add_domains(spec: ServiceSpec, domains: Sequence[str]) -> ServiceSpec:
+    if (port := find_https_port(spec)) is None:
+        spec = _with_ports(spec, (*spec.endpoint.ports, _build_https_port(spec, domains)))
+        return _with_labels(spec, {DOMAINS_LABEL: " ".join(domains)})
+    ingress = effective_port(port, spec.annotations.labels).ingress
+    served = get_routed_hostnames(ingress)
+    if ingress.http is None or not ingress.tls_secret or ANY in served:
+        raise _build_port_error(spec, "publishes port 443 without the options host and tls", "set them, or remove it")
+    if not (added := [each for each in domains if each not in served]):
+        return spec
+    return _with_labels(_with_hosts(spec, port, [*ingress.http.hosts, *added]), {DOMAINS_LABEL: " ".join(added)})
+
+
+def _build_https_port(spec: ServiceSpec, domains: Sequence[str]) -> PortConfig:
+    """Return a copy of the site's port. It has the same name and target, so the same labels apply to it."""
+    port = _get_site_port(spec)
+    if label := _find_label(spec, port, "host") or _find_label(spec, port, "redirect-from"):
+        raise _build_port_error(spec, f"has the label {label}", "move that option to the port's x-ingress")
+    http = replace(port.ingress.http or HttpConfig(), hosts=tuple(domains), redirect_from=())
+    # With the default name, removing the first domain would leave the others without a certificate for a while.
+    secret = f"{spec.annotations.name[:60]}.tls"
+    ingress = replace(port.ingress, http=http, tls_auto=True, tls_secret=secret, plane=DataPlane.USERLAND)
+    return replace(port, published_port=HTTPS_PORT, ingress=ingress)
+
+
+def _add_maintenance(spec: ServiceSpec) -> ServiceSpec:
+    others = (x for x in _list_routed_ports(spec) if effective_port(x, spec.annotations.labels).ingress.http)
+    targets = sorted({str(x.target_port) for x in (_get_site_port(spec), *others) if not _get_http(spec, x).maintenance})
+    labels = {f"{LABELS}{each}.maintenance": "true" for each in targets}
+    return _with_labels(spec, {**labels, MAINTENANCE_LABEL: " ".join(targets)}) if targets else spec
+
+
+def _list_routed_ports(spec: ServiceSpec) -> list[PortConfig]:
+    return [x for x in spec.endpoint.ports if x.protocol is Protocol.TCP and x.publish_mode is PublishMode.INGRESS]
+
+
+def _get_site_port(spec: ServiceSpec) -> PortConfig:
+    if not (ports := _list_routed_ports(spec)):
+        raise _build_port_error(spec, "has no TCP port that gateways serve", "publish one without mode: host")
+    return min(ports, key=lambda each: effective_port(each, spec.annotations.labels).ingress.http is None)
+
+
+def _get_http(spec: ServiceSpec, port: PortConfig) -> HttpConfig:
+    return effective_port(port, spec.annotations.labels).ingress.http or HttpConfig()
+
+
+def _find_label(spec: ServiceSpec, port: PortConfig, option: str) -> str:
+    keys = (f"{LABELS}{each}.{option}" for each in (port.target_port, port.name))
+    return next((each for each in keys if each in spec.annotations.labels), "")
+
+
+def _with_hosts(spec: ServiceSpec, port: PortConfig, hosts: Sequence[str]) -> ServiceSpec:
+    if label := _find_label(spec, port, "host"):
+        return _with_labels(spec, {label: ",".join(hosts)})
+    ingress = replace(port.ingress, http=replace(port.ingress.http or HttpConfig(), hosts=tuple(hosts)))
+    return _with_ports(spec, (replace(each, ingress=ingress) if each is port else each for each in spec.endpoint.ports))
+
+
+def _with_ports(spec: ServiceSpec, ports: Iterable[PortConfig]) -> ServiceSpec:
+    return replace(spec, endpoint=replace(spec.endpoint, ports=tuple(ports)))
+
+
+def _with_labels(spec: ServiceSpec, labels: dict[str, str]) -> ServiceSpec:
+    return replace(spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, **labels}))
+
+
+def _build_port_error(spec: ServiceSpec, reason: str, remedy: str) -> FailedPrecondition:
+    error = FailedPrecondition(f"cannot apply domains or maintenance mode to {spec.annotations.name}: it {reason}")
+    error.add_note(f"in the stack file, {remedy}")
+    return error
