@@ -18,7 +18,7 @@ from swarmbus.addons.images.space_requests import AgentSocket
 from swarmbus.addons.images.stack_store import StackBlobStore, locate_store, read_configured_limit
 from swarmbus.addons.images.store import ABANDONED_AFTER_S, DIGEST
 from swarmbus.kit.errors import InvalidArgument, NotFound
-from swarmbus.kit.model.syntax.image_names import is_stack_name
+from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, is_stack_name, split_image
 from swarmbus.kit.model.workloads.stack_image_store import PEERS_PORT, StoreOperation
 from swarmbus.kit.runtime.clock import Clock
 
@@ -52,7 +52,7 @@ def apply_operation(
     store: StackBlobStore, operation: StoreOperation, digest: str, archive: IO[bytes], clock: Clock
 ) -> bytes:
     """Run an operation on a stack's blobs, and return its output. Only ``TAKE`` reads ``archive``."""
-    if operation is not StoreOperation.TAKE and not DIGEST.fullmatch(digest):
+    if operation not in {StoreOperation.TAKE, StoreOperation.COPY} and not DIGEST.fullmatch(digest):
         raise InvalidArgument.at("digest", "must be a SHA-256 digest", digest)
     match operation:
         case StoreOperation.MANIFEST:
@@ -67,6 +67,18 @@ def apply_operation(
         case StoreOperation.FETCH:
             PeerBlobDownloader(store, PEERS_PORT, clock, Random(), store.directory.name).download_image(digest)
             lines = [digest]
+        case StoreOperation.COPY:
+            lines = [_copy_image(store, digest, clock)]
         case _:
             assert_never(operation)
     return "".join(f"{line}\n" for line in lines).encode()
+
+
+def _copy_image(store: StackBlobStore, image: str, clock: Clock) -> str:
+    """Download an image from the registry in its name, and return its digest."""
+    name, _, digest = split_image(image)
+    port, _, repository = name.partition(":")[2].partition("/")
+    if not (is_in_builtin_registry(image) and port.isdecimal()):
+        raise InvalidArgument.at("image", "must be in one of the cluster's image stores", image)
+    PeerBlobDownloader(store, int(port), clock, Random(), repository).download_image(digest)
+    return digest

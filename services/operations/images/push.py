@@ -35,9 +35,11 @@ from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
+    NotFound,
     PermissionDenied,
     ResourceExhausted,
     SwarmError,
+    Unavailable,
     Unimplemented,
 )
 from swarmbus.kit.messages.control import Filters
@@ -72,6 +74,7 @@ REPLICATION_ATTEMPTS_MAX: Final = 3
 PARALLEL_QUERIES: Final = 8
 QUERY_TIMEOUT_S: Final = 10.0
 """How long to wait for a node's reply to whether it has an image."""
+_USAGE_EXIT_CODE: Final = 2
 
 
 class ImageUploadSource(NamedTuple):
@@ -191,6 +194,37 @@ async def upload_image(
             context.output.print_to_stderr(f"warning: upload to {name} failed, trying another node: {error}")
     await _replicate_image(context, source, target._replace(tasks=candidates[:REPLICATION_ATTEMPTS_MAX]), digest)
     return target.port, digest
+
+
+async def copy_image_to_stack(context: Context, image: str, stack: str, name: str = "") -> str:
+    """Copy an uploaded image to a stack's part of the store, within the cluster, and return its reference there.
+
+    ``name`` replaces the last component of the repository. An image of an external registry is returned unchanged. An
+    operator can copy only between their own stacks. Raises a SwarmError.
+    """
+    if not image_names.is_in_builtin_registry(image) or image_names.find_image_stack(image) == stack:
+        return image
+    target, copies, failure = await _open_stack_store(context, stack), 0, ""
+    # The order is that of ``upload_image``, so that the next upload finds these layers.
+    for task in sorted(target.tasks, key=lambda each: each.node_id)[: 1 + REPLICATION_ATTEMPTS_MAX]:
+        try:
+            async with asyncio.timeout(REPLICATION_TIMEOUT_S):
+                code, _, output = await context.client.exec.run(
+                    task.id, target.build_command(StoreOperation.COPY, image)
+                )
+        except (TimeoutError, Unavailable, NotFound) as error:
+            code, output = 1, (str(error) or "timed out").encode()
+        if code:
+            reason = output.decode(errors="replace").strip().removeprefix("error: ")[:ERROR_CHARACTERS_MAX]
+            reason = "it runs an older version; upgrade it" if code == _USAGE_EXIT_CODE else reason
+            failure = f"{await _get_task_node_name(context, task)}: {reason}"
+        elif (copies := copies + 1) == 2:
+            break
+    if not copies:
+        raise FailedPrecondition(f"cannot copy {image_names.format_image(image)} to stack {stack} on {failure}")
+    repository, tag, digest = image_names.split_image(image)
+    path = name or repository.split("/", 2 if image_names.find_image_stack(image) else 1)[-1]
+    return f"{build_cluster_image_reference(f'{path}:{tag}', target.port, stack)}@{digest}"
 
 
 async def _put_holders_first(

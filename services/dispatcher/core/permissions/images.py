@@ -54,6 +54,13 @@ def authorize_store_command(user: User, act: Act) -> RunCommand:
             _DIGEST.fullmatch(digest)
         ):
             arguments = (operation, stack, digest)
+        case (StoreOperation.COPY, stack, image):
+            if not (source := find_image_stack(image)):
+                raise PermissionDenied(
+                    f"only admins can copy an image that belongs to no stack: {user.name} is an operator"
+                )
+            check_stack_upload(user, source)
+            arguments = (StoreOperation.COPY.value, stack, image)
         case _:
             raise InvalidArgument.at("act.argv", "is not a valid command for the stack image store")
     check_stack_upload(user, stack)

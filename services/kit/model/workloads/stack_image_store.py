@@ -43,6 +43,8 @@ class StoreOperation(StrEnum):
     """Download an image from other nodes."""
     MANIFEST = "manifest"
     """Print an image's manifest."""
+    COPY = "copy"
+    """Copy an image from another stack or from the cluster's own store. It takes the image's name instead of a digest."""
 
 
 def build_store_ports(engines: int, nodes: int) -> tuple[PortConfig, PortConfig]:
