@@ -27,6 +27,7 @@ from swarmbus.operations.context import Context
 
 _EXPIRY_CONFIG_DATA = b"The stack goes by itself at the time that the label swarmbus.ends names.\n"
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
+_NAMED: Final = re.compile(r"""(?m)^name:\s*["']?([\w.-]+)["']?\s*(?:#.*)?$""")
 
 
 async def list_stack_services(
@@ -60,6 +61,11 @@ async def list_stack_expiries(context: Context) -> dict[str, StackEnd]:
     records = await context.client.configs.list(Filters(labels={EXPIRY_LABEL: ""}), bare=True)
     stacks = {each.spec.annotations.labels.get(STACK_LABEL, "") for each in records}
     return {stack: expiry for stack in stacks if (expiry := find_stack_expiry(stack, records)) is not None}
+
+
+def guess_stack_name(texts: Iterable[str]) -> str:
+    """Return the last name in stack files that may be invalid, or an empty string."""
+    return ["", *(found[1] for found in map(_NAMED.search, texts) if found)][-1]
 
 
 def check_stack_name(name: str, option: str) -> None:

@@ -12,7 +12,14 @@ def _define_group(name: str, summary: str, *, section: str, after: str) -> Comma
 PART = CommandsPart(
     groups=(
         _define_group("deploy", "deploy the application in this directory", section="get started", after="init"),
-        _define_group("env", "manage an application's environment variables", section="applications", after="service"),
+        CommandGroup(
+            name="app",
+            summary="manage deployed applications",
+            section="applications",
+            after="service",
+            module=f"{__package__}.cli.app.group",
+        ),
+        _define_group("env", "manage an application's environment variables", section="applications", after="app"),
         _define_group("run", "run a one-off command for an application", section="applications", after="env"),
     )
 )

@@ -11,7 +11,12 @@ from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.errors import InvalidArgument
 
-_UNKNOWN_TO_0_4: Final = ("runtimes",)
+_UNKNOWN_TO_0_4: Final = (
+    "runtimes",
+    "commit",
+    "commit_message",
+    "is_dirty",
+)
 _NEW_IN_0_4: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope", "follows")
 _UNKNOWN_TO_0_3: Final = (*_UNKNOWN_TO_0_4, *_NEW_IN_0_4)
 """The fields of a plan that a leader of that version rejects. The release works without them, as it did then."""

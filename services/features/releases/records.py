@@ -151,6 +151,9 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     """If set, the plan is rejected unless this is the number of the stack's latest release, or 0 if it has none."""
     runtimes: dict[str, str] = {}
     """The runtimes that the deployment bundled, with their versions, by service name."""
+    commit: str = ""
+    commit_message: str = ""
+    is_dirty: bool = False
 
     @property
     def has_chosen_path(self) -> bool:
@@ -280,6 +283,12 @@ class Release(Value, frozen=True, kw_only=True):
     """The name of the author's account on its host, if known. It is only for display."""
     runtimes: dict[str, str] = {}
     """The runtimes in each service's image, with their versions, if known. They are only for display."""
+    commit: str = ""
+    """The full hash of the Git commit of the code, if known. It is only for display."""
+    commit_message: str = ""
+    """The commit's subject line."""
+    is_dirty: bool = False
+    """Whether the code had uncommitted changes."""
 
 
 class Authorship(Value, frozen=True, kw_only=True):

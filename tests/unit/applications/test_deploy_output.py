@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
-from swarmbus.features.applications.workflows.source.app_detection import default_stack_name, read_app_definition
+from swarmbus.features.applications.workflows.source.app_detection import read_app_definition
+from swarmbus.features.applications.workflows.source.stack_files import default_stack_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_gran
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.releases.core import rollback_targets
 from swarmbus.features.releases.core.changes import summarize_plan
+from swarmbus.features.releases.core.commits import with_commit
 from swarmbus.features.releases.core.plan_validation import (
     TEXT_LENGTH_MAX,
     check_stack_access,
@@ -124,7 +125,7 @@ def start_release(
         return RequestResult(obj=known)
     validate_plan(state, plan, operator)
     earlier = list_records(state, plan.stack)
-    check_is_latest(plan.follows, [each.release for each in earlier])
+    check_is_latest(plan.follows, history := [each.release for each in earlier])
     is_urgent = operator is None and plan.is_rollback  # Operators must not be able to delay an admin's rollback.
     _check_steps_are_applied(plan, [each for each in earlier if not (is_urgent and _is_run_by_operator(each))], now)
     _check_plan_is_current(state, plan, earlier)
@@ -138,7 +139,7 @@ def start_release(
         last, own = earlier[-1].release, {} if plan.is_rollback else {"" if user is None else user.name: 0}
         release = _with_rejections(release, last.rejections, last.rejection_counts | own, now)
     user_key = b"" if user is None else user.public_key
-    release = replace(release, runtimes=_select_runtimes(plan, earlier))
+    release = with_commit(replace(release, runtimes=_select_runtimes(plan, earlier)), plan, history)
     record = _build_record(state, plan, replace(release, changes=_summarize(state, plan)), user_key)
     if _measure(record) > _RECORD_BYTES_MAX:
         raise InvalidArgument.at("plan", f"is larger than {PACKED_PLAN_BYTES_MAX} bytes after compression")
@@ -230,7 +231,7 @@ def _build_baseline(
     seen, outcome = found
     baseline_id = ResourceId(derive_object_id("baseline", new.release.id, ""))
     release = replace(new.release, id=baseline_id, by="swarmbus", account="", changes=None)
-    release = replace(release, runtimes=_select_runtimes(seen, earlier))
+    release = replace(release, runtimes=_select_runtimes(seen, earlier), commit="", commit_message="", is_dirty=False)
     status = ReleaseStatus(state=outcome, applied=len(seen.steps))
     record = with_status(_build_record(state, seen, release, new.user_key), status, now)
     configs = {each.config_id for spec in seen.specs.values() for each in spec.task.container.configs}

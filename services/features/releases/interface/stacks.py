@@ -7,7 +7,6 @@ from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollback.rollback_target import (
-    guess_stack_name,
     has_only_failed,
     report_rejection,
 )
@@ -17,7 +16,6 @@ __all__ = [
     "DeployResult",
     "admit_plan",
     "create_api_deployment",
-    "guess_stack_name",
     "has_only_failed",
     "report_rejection",
     "roll_back_stack",

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from swarmbus.features.releases.core.commits import find_code_release, format_commit
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES, WATCH_S, get_deadline, list_checked_ports
 from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH, parse_check_path
 from swarmbus.features.releases.records import (
     HintScope,
     PlanAction,
+    Release,
     ReleasePlan,
     ReleaseState,
     ReleaseStep,
@@ -19,10 +21,13 @@ __all__ = [
     "WATCH_S",
     "HintScope",
     "PlanAction",
+    "Release",
     "ReleasePlan",
     "ReleaseState",
     "ReleaseStep",
     "SettingsReport",
+    "find_code_release",
+    "format_commit",
     "get_deadline",
     "list_checked_ports",
     "parse_check_path",

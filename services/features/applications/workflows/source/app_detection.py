@@ -24,22 +24,18 @@ from swarmbus.features.applications.detection.python import DEPENDENCY_FILES, fi
 from swarmbus.features.applications.detection.python_imports import list_imported_packages
 from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files
 from swarmbus.features.applications.detection.static_site import MKDOCS, SERVE
+from swarmbus.features.applications.workflows.source.stack_files import (
+    default_stack_name,
+    read_own_stack_file,
+)
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.port_responses import PORT_HINT
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.spec.text_files import read_user_file
 
-STACK_FILES: Final = ("stack.yaml", "stack.yml")
-COMPOSE_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-"""Compose file names. A Compose file is used only if it runs a native process from the directory, because most Compose
-files are meant for local development with containers.
-"""
 DETECTED: Final = "the detected settings"
 """Takes the place of the file name for an application that has neither a Procfile nor a stack file."""
 _MISSPELLED_PROCFILES: Final = frozenset({"procfile", "procfile.txt"})
-
-_INVALID_CHARACTERS: Final = re.compile(r"[^a-z0-9]+")
-_PROCESS_DRIVER: Final = re.compile(r"(?m)^\s+(?:x-)?driver\s*:\s*[\"']?process\b")
 
 
 class AppDefinition(NamedTuple):
@@ -59,11 +55,8 @@ class AppDefinition(NamedTuple):
 
 def read_app_definition(directory: Path) -> AppDefinition | None:
     """Return the directory's stack file or Procfile, or None if it has neither. Raises InvalidArgument."""
-    for name in (*STACK_FILES, *COMPOSE_FILES):
-        text = read_user_file(directory / name, "deploy") if (directory / name).exists() else ""
-        # Ignore an empty file, because the shell creates one before it runs `swarmctl deploy --print > stack.yaml`.
-        if text.strip() and (name in STACK_FILES or _PROCESS_DRIVER.search(text)):
-            return AppDefinition(name, text, {})
+    if found := read_own_stack_file(directory):
+        return AppDefinition(*found, {})
     if processes := read_procfile_processes(directory):
         return AppDefinition(PROCFILE, "", processes)
     for each in directory.iterdir():
@@ -196,8 +189,3 @@ def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCom
         f"no {PROCFILE} or stack file found, and {reason}",
         hint="\n    otherwise, ".join(hints),
     )
-
-
-def default_stack_name(directory: Path) -> str:
-    """Convert a directory's name to a stack name, which is empty if no valid characters remain."""
-    return _INVALID_CHARACTERS.sub("-", directory.absolute().name.lower()).strip("-")

@@ -108,6 +108,13 @@ def compute_version_name(directory: Path, clock: Clock) -> str:
     return f"{commit}-{now}" if _run_git(directory, "status", "--porcelain", "--", ".") else commit
 
 
+def read_commit(directory: Path) -> tuple[str, str, bool]:
+    """Return the full hash of the current commit, its subject line, and whether there are uncommitted changes."""
+    line = _run_git(directory, "log", "-1", "--no-show-signature", "--encoding=UTF-8", "--format=%H %s")
+    commit, _, subject = line.partition(" ")
+    return commit, subject, bool(commit and _run_git(directory, "status", "--porcelain", "--", "."))
+
+
 def find_commit_date(directory: Path, *patterns: str) -> date | None:
     """Return the day of the last commit that changed matching files, in UTC, or None if Git doesn't track any.
 
@@ -131,7 +138,9 @@ def _repository_root(local: AppOrigin) -> Path:
 def _run_git(directory: Path, *args: str) -> str:
     """Return the output of a git command, or an empty string if git is missing or the directory isn't a checkout."""
     try:
-        done = subprocess.run(("git", "-C", str(directory), *args), capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            ("git", "-C", str(directory), *args), capture_output=True, encoding="utf-8", errors="replace", check=False
+        )
     except FileNotFoundError:
         return ""
     return done.stdout.strip() if done.returncode == 0 else ""

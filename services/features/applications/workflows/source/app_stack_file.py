@@ -15,7 +15,6 @@ from swarmbus.features.applications.detection.procfile import render_stack_file
 from swarmbus.features.applications.workflows.data.persistent_paths import add_persistent_paths
 from swarmbus.features.applications.workflows.source.app_detection import (
     AppDefinition,
-    default_stack_name,
     detect_app_definition,
     needs_other_language,
     read_app_definition,
@@ -27,6 +26,7 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
 )
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
+from swarmbus.features.applications.workflows.source.stack_files import default_stack_name
 from swarmbus.features.releases.interface.planning import StackState
 from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.kit.errors import (

@@ -14,11 +14,7 @@ from swarmbus.features.applications.detection.procfile import collect_command_wa
 from swarmbus.features.applications.detection.production_checks import warn_about_missing_services
 from swarmbus.features.applications.workflows.checks.migration_check import list_migration_warnings
 from swarmbus.features.applications.workflows.data.persistent_paths import apply_persistent_paths
-from swarmbus.features.applications.workflows.source.app_detection import (
-    AppDefinition,
-    default_stack_name,
-    read_app_definition,
-)
+from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.features.applications.workflows.source.app_setup import LoadedApp, SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import (
     compute_version_name,
@@ -26,6 +22,7 @@ from swarmbus.features.applications.workflows.source.app_source import (
     format_origin,
     is_different_app,
     is_same_app,
+    read_commit,
     update_origin_label,
 )
 from swarmbus.features.applications.workflows.source.app_stack_file import (
@@ -33,6 +30,7 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
     find_stack_file,
     require_stack_name,
 )
+from swarmbus.features.applications.workflows.source.stack_files import default_stack_name, read_declared_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
 from swarmbus.features.releases.interface.deploying import (
     Deployment,
@@ -43,7 +41,6 @@ from swarmbus.features.releases.interface.deploying import (
 )
 from swarmbus.features.releases.interface.planning import DeploymentPlan, Programs
 from swarmbus.features.releases.interface.stacks import (
-    guess_stack_name,
     report_rejection,
     roll_back_stack,
 )
@@ -58,7 +55,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.stacks import check_stack_name, list_stack_services
+from swarmbus.operations.stacks import check_stack_name, guess_stack_name, list_stack_services
 from swarmbus.spec.stack.file import StackFile
 
 _LISTED_MAX: Final = 5
@@ -145,6 +142,8 @@ async def _load_app(
         file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
     version = await asyncio.to_thread(compute_version_name, directory, context.clock)
     settings = SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
+    commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
+    settings = settings._replace(commit=commit, commit_message=message, is_dirty=is_dirty)
     return LoadedApp(file, settings, found.programs, _list_variable_names(file) - own)
 
 
@@ -247,9 +246,4 @@ def _guess_app_name(directory: Path, files: Sequence[Path]) -> str:
 
 def _local_app_name(directory: Path) -> str:
     """Return the name of the application in a directory, even if its files are invalid, so that a rollback still works."""
-    try:
-        found = read_app_definition(directory)
-    except InvalidArgument:
-        return require_stack_name(directory)
-    named = "" if found is None or found.programs else guess_stack_name([found.text])
-    return named or require_stack_name(directory)
+    return read_declared_name(directory) or require_stack_name(directory)

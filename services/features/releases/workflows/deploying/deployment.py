@@ -90,6 +90,9 @@ class SourceDeploySettings(NamedTuple):
     describe: Callable[[Programs], Sequence[str]]
     """Returns the summary lines that are shown before the plan's changes and the upload. It may block."""
     hint_scope: HintScope = HintScope()
+    commit: str = ""
+    commit_message: str = ""
+    is_dirty: bool = False
 
 
 class _EventReplay:
@@ -191,6 +194,9 @@ class Deployment:
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             runtimes=self._report_runtimes(file, programs, is_app=app is not None),
+            commit=app.commit if app else "",
+            commit_message=app.commit_message if app else "",
+            is_dirty=app is not None and app.is_dirty,
             is_app=app is not None,
             hint_scope=app.hint_scope if app else HintScope(),
             backups=encode_backups(file),

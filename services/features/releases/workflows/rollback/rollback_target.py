@@ -6,8 +6,7 @@ Only the rollback after that one goes further back. ``deploy || rollback`` undoe
 
 from __future__ import annotations
 
-import re
-from collections.abc import AsyncIterator, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Container, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -42,8 +41,8 @@ from swarmbus.kit.model.workloads.completion import (
     is_migration,
 )
 from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.stacks import guess_stack_name
 
-_NAMED: Final = re.compile(r"""(?m)^name:\s*["']?([\w.-]+)["']?\s*(?:#.*)?$""")
 _FAILED: Final = frozenset({ReleaseState.FAILED, ReleaseState.ROLLED_BACK})
 
 
@@ -58,11 +57,6 @@ class RollbackTarget(NamedTuple):
     """Describes the deployment that the rollback reacts to, if any."""
     untouched: Collection[str] = ()
     """The services that this deployment hasn't changed. They keep any manual changes."""
-
-
-def guess_stack_name(texts: Iterable[str]) -> str:
-    """Return the last name in stack files that may be invalid, or an empty string."""
-    return ["", *(found[1] for found in map(_NAMED.search, texts) if found)][-1]
 
 
 @asynccontextmanager

@@ -1,0 +1,1 @@
+"""The subcommands of ``swarmctl app``. ``group.py`` lists them."""

@@ -1,0 +1,113 @@
+"""``swarmctl app ls``, ``info``, and ``open``: show deployed applications."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+import webbrowser
+from collections.abc import Iterator
+
+from swarmbus.cli.formatting.listing import print_object_details, show_list
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.parser import CommandParser, add_format_flags, add_list_output_flags
+from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
+from swarmbus.features.applications.workflows.app_info import AppInfo, fetch_app_info, list_apps
+from swarmbus.features.releases.interface.values import format_commit
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.status.legacy_text import format_actor
+from swarmbus.kit.model.syntax.time_format import format_timestamp
+
+HEADER = ("NAME", "STATUS", "URL", "PROCESSES", "RELEASE", "COMMIT")
+
+
+async def _list_apps(context: Context, flags: argparse.Namespace) -> None:
+    apps = await list_apps(context)
+    rows = [
+        (
+            each.name,
+            each.status,
+            each.url,
+            _format_processes(each),
+            str(each.release.number) if each.release else "",
+            each.commit if context.output.is_exact else each.commit[:7],
+        )
+        for each in apps
+    ]
+    show_list(context, flags, apps, HEADER, rows)
+
+
+def _format_processes(app: AppInfo) -> str:
+    return ", ".join(f"{each.name} {each.running}/{each.desired}" for each in app.processes if not each.is_job)
+
+
+def _add_info_arguments(parser: CommandParser) -> None:
+    add_app_argument(parser, positional=True)
+    add_format_flags(parser, "-f")
+
+
+async def _show_app(context: Context, flags: argparse.Namespace) -> None:
+    app, release = await fetch_app_info(context, await resolve_app(context, flags)), ""
+    if last := app.release:
+        by = format_actor(last.by, await context.fetch_node_names(), last.account, for_script=False)
+        release = f"{last.number}, {last.state}: {last.source}, {format_timestamp(last.started_at)}, by {by}"
+    print_object_details(context, flags, app, lambda: _format_details(app, release))
+
+
+def _format_details(app: AppInfo, release: str) -> Iterator[str]:
+    fields = (
+        ("Name", app.name),
+        ("Status", app.status),
+        ("URL", app.url),
+        ("Release", release),
+        ("Commit", format_commit(app.commit, app.commit_message, is_dirty=app.is_dirty) or "unknown"),
+        ("Source", app.origin),
+        ("Domains", ", ".join(app.domains)),
+        ("Processes", _format_processes(app)),
+        ("Jobs", ", ".join(each.name for each in app.processes if each.is_job)),
+        ("Databases", ", ".join(app.databases)),
+        ("Maintenance", "on" if app.maintenance else "off"),
+        ("Deployers", _format_deployers(app)),
+        *(("Issue", each) for each in app.issues),
+    )
+    return (f"{name + ':':<13}{value or 'none'}" for name, value in fields)
+
+
+def _format_deployers(app: AppInfo) -> str:
+    if app.admin_only:
+        return f"only admins, because {app.admin_only}; see `swarmctl app share {app.name}`"
+    return ", ".join(("admins", *(("operators of the stack",) if app.operators is None else app.operators)))
+
+
+async def _open_app(context: Context, flags: argparse.Namespace) -> None:
+    app = await fetch_app_info(context, await resolve_app(context, flags))
+    if not app.url:
+        error = FailedPrecondition(f"application {app.name} has no URL")
+        error.add_note(f"`swarmctl stack services {app.name}` lists its published ports")
+        raise error
+    context.output.print_line(app.url)
+    context.output.flush()
+    # Without a display, Python would start a text browser in this terminal.
+    has_browser = sys.platform == "darwin" or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))
+    if has_browser and context.output.out.isatty():
+        await asyncio.to_thread(webbrowser.open, app.url)
+
+
+COMMANDS = (
+    Command(name="ls", summary="list applications", arguments=add_list_output_flags, run=_list_apps, aliases=("list",)),
+    Command(
+        name="info",
+        summary="show an application's URL, release, processes, and databases",
+        arguments=_add_info_arguments,
+        run=_show_app,
+        hidden_aliases=("inspect",),
+    ),
+    Command(
+        name="open",
+        summary="print an application's URL, and open it in a browser",
+        arguments=lambda parser: add_app_argument(parser, positional=True),
+        run=_open_app,
+    ),
+)

@@ -1,0 +1,165 @@
+"""Summarizes deployed applications, for ``swarmctl app`` and the dashboard. Viewers may read all of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from swarmbus.client.services import fetch_listed_statuses
+from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes, list_processes_by_app
+from swarmbus.features.applications.workflows.source.app_source import format_origin
+from swarmbus.features.releases.interface.values import Release, find_code_release
+from swarmbus.kit.errors import Unimplemented
+from swarmbus.kit.messages.control import ServiceStatus
+from swarmbus.kit.model.attachments import list_attachments
+from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import Global, Replicated
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.status.health_summary import BAD
+from swarmbus.kit.model.status.legacy_text import format_status_message
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.scaling import is_asleep
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.context import Context
+from swarmbus.operations.reachability import find_public_hosts
+
+
+class AppProcess(Value, frozen=True, kw_only=True):
+    name: str
+    """The process type, such as ``web``."""
+    service: str
+    running: int
+    desired: int
+    is_job: bool
+    is_asleep: bool
+
+
+class AppInfo(Value, frozen=True, kw_only=True):
+    name: str
+    status: str
+    """``running``, ``degraded``, ``down``, ``asleep``, ``stopped``, ``maintenance``, or an active release's state."""
+    url: str
+    """Empty if no process publishes an HTTP port."""
+    release: Release | None
+    """The newest release, which may have failed."""
+    commit: str
+    """The commit of the deployed code, if known."""
+    commit_message: str
+    is_dirty: bool
+    """Whether the deployed code had uncommitted changes."""
+    origin: str
+    domains: tuple[str, ...]
+    processes: tuple[AppProcess, ...]
+    databases: tuple[str, ...]
+    maintenance: bool
+    admin_only: str
+    """Why only admins can deploy the application. Empty if its operators can too."""
+    operators: tuple[str, ...] | None
+    """The operators of the application's stack, or None if the caller may not list users."""
+    issues: tuple[str, ...]
+
+    @property
+    def id(self) -> str:
+        return self.name
+
+
+async def fetch_app_info(context: Context, app: str) -> AppInfo:
+    """Return the summary of an application. Raises NotFound."""
+    return (await _summarize(context, {app: await fetch_app_processes(context, app)}))[0]
+
+
+async def list_apps(context: Context) -> list[AppInfo]:
+    apps = await list_processes_by_app(context)
+    return await _summarize(context, apps) if apps else []
+
+
+async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) -> list[AppInfo]:
+    client, services = context.client, [each for own in apps.values() for each in own]
+    statuses = {x.service_id: x for x in await fetch_listed_statuses(client.services, tuple(x.id for x in services))}
+    nodes, issues = await client.nodes.list(stale=True), await client.issues.list()
+    hosts = await find_public_hosts(context, (each.spec for each in services))
+    admin_only = await fetch_admin_only(context, [each.spec for each in services])
+    operators = await _fetch_operator_stacks(context)
+    found = []
+    for app, own in apps.items():
+        history: Sequence[Release] = ()
+        with suppress(Unimplemented):
+            history = await client.releases.list(app)
+        newest, code = history[-1] if history else None, find_code_release((each.spec for each in own), history)
+        routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
+        processes = tuple(_summarize_process(app, each, statuses.get(each.id)) for each in own)
+        maintenance = any(each.maintenance for each in routes)
+        is_failing = any(x.severity == BAD and x.stack == app and x.kind == "service" for x in issues)
+        reasons = (f"{x.name} {why}" for x in own if (why := admin_only.describe(x.spec, is_current=True)))
+        allowed = (name for name, stacks in (operators or {}).items() if not stacks or matches_any_stack(app, stacks))
+        info = AppInfo(
+            name=app,
+            status=summarize_status(processes, newest, is_in_maintenance=maintenance, is_failing=is_failing),
+            url=_choose_url(app, (x for each in own for x in list_published_addresses(each, nodes, hosts))),
+            release=newest,
+            commit=code.commit if code else "",
+            commit_message=code.commit_message if code else "",
+            is_dirty=code is not None and code.is_dirty,
+            origin=format_origin(own[0].spec.annotations.labels[PROGRAM]),
+            domains=tuple(dict.fromkeys(host for each in routes for host in each.hosts if host != ANY)),
+            processes=processes,
+            databases=tuple(sorted({x.name for each in own for x in list_attachments(each.spec)})),
+            maintenance=maintenance,
+            admin_only=next(reasons, ""),
+            operators=None if operators is None else tuple(sorted(allowed)),
+            issues=tuple(format_status_message(each.text) for each in issues if each.stack == app),
+        )
+        found.append(info)
+    return found
+
+
+async def _fetch_operator_stacks(context: Context) -> dict[str, tuple[str, ...]] | None:
+    if await context.get_role() is not UserRole.ADMIN:
+        return None
+    users, now = await context.client.users.list(), context.clock.wall()
+    return {each.name: each.stacks for each in users if each.role is UserRole.OPERATOR and each.ends_at > now}
+
+
+def _summarize_process(app: str, service: Service, status: ServiceStatus | None) -> AppProcess:
+    return AppProcess(
+        name=service.name.removeprefix(f"{app}_"),
+        service=service.name,
+        running=status.running if status else 0,
+        desired=status.desired if status else 0,
+        is_job=not isinstance(service.spec.mode, Replicated | Global),
+        is_asleep=is_asleep(service),
+    )
+
+
+def summarize_status(
+    processes: Sequence[AppProcess], release: Release | None, *, is_in_maintenance: bool, is_failing: bool
+) -> str:
+    if release is not None and release.state.is_active:
+        return release.state.value
+    if is_in_maintenance:
+        return "maintenance"
+    wanted = [each for each in processes if each.desired and not each.is_job and not each.is_asleep]
+    if wanted and not any(each.running for each in wanted):
+        return "down"
+    if is_failing or any(each.running < each.desired for each in wanted):
+        return "degraded"
+    if wanted or all(each.is_job for each in processes):
+        return "running"
+    return "asleep" if any(each.is_asleep for each in processes) else "stopped"
+
+
+def _choose_url(app: str, addresses: Iterable[PublishedAddress]) -> str:
+    """Return the main URL: preferably a public one, of the web process, with HTTPS."""
+    web = f"{app}_web"
+    sites = (x for x in addresses if x.is_http or (x.service == web and x.port.protocol is Protocol.TCP))
+    best = min(
+        (each for each in sites if each.host and WILDCARD not in each.host),
+        key=lambda each: (each.is_local, each.service != web, not each.is_http, each.scheme != "https"),
+        default=None,
+    )
+    return "" if best is None else f"{best.scheme}://{best.authority}{best.path}"

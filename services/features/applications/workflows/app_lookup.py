@@ -1,0 +1,120 @@
+"""Finds a deployed application by its name, or by its source directory.
+
+Invariant: a directory never selects an application that is known to have another origin, or one of several candidates.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from swarmbus.features.applications.workflows.source.app_source import (
+    AppOrigin,
+    detect_app_origin,
+    format_origin,
+    is_different_app,
+    is_same_app,
+)
+from swarmbus.features.applications.workflows.source.stack_files import (
+    STACK_FILES,
+    default_stack_name,
+    read_declared_name,
+)
+from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
+from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
+from swarmbus.spec.suggestions import did_you_mean
+
+_ROOT_FILES: Final = (
+    *STACK_FILES, "Procfile", "Dockerfile", "package.json", "go.mod", "pyproject.toml", "requirements.txt", "Pipfile",
+    ".git",
+)  # fmt: skip  # several items per line
+"""A directory with one of these is a project of its own, so it doesn't belong to the application of its parent."""
+
+
+async def list_processes_by_app(context: Context) -> dict[str, list[Service]]:
+    """Return the services that run the code of each application that the user can see, ordered by name."""
+    apps: dict[str, list[Service]] = {}
+    for each in sorted(await context.client.services.list(Filters(labels={PROGRAM: ""})), key=lambda x: x.name):
+        if (app := get_stack_name(each)) and not is_one_off(each.spec) and not is_retained(each.spec.annotations):
+            apps.setdefault(app, []).append(each)
+    return dict(sorted(apps.items()))
+
+
+async def fetch_app_processes(context: Context, app: str) -> list[Service]:
+    """Return the services that run an application's code. Raises NotFound if there are none."""
+    apps = await list_processes_by_app(context)
+    if app in apps:
+        return apps[app]
+    error = NotFound(f"application {app!r} not found in the cluster")
+    if app and await list_stack_services(context, app):
+        error.add_note(f"stack {app} has no service that `swarmctl deploy` built: see `swarmctl stack services {app}`")
+    else:
+        error.add_note(did_you_mean(app, list(apps)) or "`swarmctl app ls` lists the applications")
+    raise error
+
+
+async def find_directory_app(context: Context, directory: Path) -> str:
+    """Return the name of the application that a directory belongs to, or an empty string outside any project.
+
+    If the project isn't deployed, this is the name that it would get. Raises FailedPrecondition if that name belongs to
+    a different application, or if several applications with other names were deployed from this source.
+    """
+    try:
+        directory = await asyncio.to_thread(directory.resolve)
+    except OSError:  # The current directory was removed.
+        return ""
+    origins = await fetch_app_origins(context)
+    for each in (directory, *directory.parents):
+        declared, origin, is_root = await asyncio.to_thread(_inspect_directory, each)
+        name = declared or default_stack_name(each)
+        known = origins.get(name)
+        if known is not None and is_same_app(known, origin):
+            return name
+        if known is not None and is_root and not await asyncio.to_thread(is_different_app, known, origin):
+            return name
+        # A stack file with another name, as on a branch for staging, doesn't describe the repository's application.
+        related = await list_related_apps(context, origins, origin._replace(repositories=()) if declared else origin)
+        if len(related) == 1:
+            context.output.print_to_stderr(f"using application {related[0]}, which was deployed from this source")
+            return related[0]
+        if related:
+            raise _build_choice_error(f"several applications were deployed from this source: {', '.join(related)}")
+        if is_root and known is not None:
+            raise _build_choice_error(f"{name} is a different application, deployed from {format_origin(known)}")
+        if is_root:
+            return name
+    return ""
+
+
+async def fetch_app_origins(context: Context) -> dict[str, str]:
+    apps = await list_processes_by_app(context)
+    return {name: processes[0].spec.annotations.labels[PROGRAM] for name, processes in apps.items()}
+
+
+async def list_related_apps(context: Context, origins: Mapping[str, str], origin: AppOrigin) -> list[str]:
+    """Return the applications that were deployed from a source, without the previews of other directories."""
+    related = [name for name, label in origins.items() if is_same_app(label, origin)]
+    previews = await list_stack_expiries(context) if related else {}
+    return [name for name in related if name not in previews or origins[name].endswith(origin.location)]
+
+
+def _inspect_directory(directory: Path) -> tuple[str, AppOrigin, bool]:
+    """Return the name in a directory's stack file, the directory's origin, and whether it is the root of a project."""
+    declared = read_declared_name(directory)
+    is_root = bool(declared) or any(os.path.exists(directory / name) for name in _ROOT_FILES)
+    return declared, detect_app_origin(directory), is_root
+
+
+def _build_choice_error(reason: str) -> FailedPrecondition:
+    error = FailedPrecondition(reason)
+    error.add_note("specify the application with --app APP")
+    return error
