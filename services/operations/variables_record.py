@@ -6,7 +6,7 @@ code, so an operator could otherwise control the process by setting one before a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -20,10 +20,12 @@ from swarmbus.kit.model.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
     PERSISTENT_PATHS,
@@ -33,6 +35,8 @@ from swarmbus.kit.model.workloads.app_variables import (
     parse_record_revision,
     with_app_variables,
 )
+from swarmbus.kit.model.workloads.chosen_port import find_site
+from swarmbus.kit.model.workloads.setting_entries import AppSettings, describe_routing_entry, parse_settings
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
 from swarmbus.spec.stack.file import StackFile
 
@@ -43,7 +47,7 @@ class AppVariables(Value, frozen=True, kw_only=True):
     """The contents of a variables record."""
 
     values: dict[str, str] = {}
-    """The variables, and the entries of each attachment request."""
+    """The variables, the settings, and the entries of each attachment request."""
     unapproved: frozenset[str] = frozenset()
     """The names of the variables that a user other than an admin may have set."""
 
@@ -54,6 +58,10 @@ class AppVariables(Value, frozen=True, kw_only=True):
     @property
     def requests(self) -> tuple[AttachmentRequest, ...]:
         return parse_requests(self.values)
+
+    @property
+    def settings(self) -> AppSettings:
+        return parse_settings(self.values)
 
 
 def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminOnly = HOST_ACCESS_ONLY) -> ServiceSpec:
@@ -71,6 +79,28 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
         raise error
     # Setting this variable must not replace the tasks, which still have the data that the next deployment copies.
     return with_app_variables(spec, {x: value for x, value in variables.environment.items() if x != PERSISTENT_PATHS})
+
+
+def add_settings(
+    specs: Sequence[ServiceSpec], variables: AppVariables, admin_only: AdminOnly = HOST_ACCESS_ONLY
+) -> list[ServiceSpec]:
+    """Return a stack's specs with the domains and the maintenance mode of its site.
+
+    Raises PermissionDenied if that changes an admin-only site, and no admin has set one of them.
+    """
+    if (site := find_site(specs)) is None:
+        return list(specs)
+    settings = variables.settings
+    routed = with_domains(site, settings.domains, maintenance=settings.maintenance)
+    unapproved = sorted(filter(None, map(describe_routing_entry, variables.unapproved)))
+    if unapproved and routed != site and (privilege := admin_only.describe(site)):
+        app = site.annotations.labels.get(STACK_LABEL, "")
+        error = PermissionDenied(
+            f"service {site.annotations.name} {privilege}, so only an admin can set its {', '.join(unapproved)}"
+        )
+        error.add_note(f"as an admin, review `swarmctl app info {app}`, and then repeat or revert that change")
+        raise error
+    return [routed if each is site else each for each in specs]
 
 
 def with_used_variables(file: StackFile, variables: AppVariables, names: Iterable[str]) -> StackFile:
@@ -92,6 +122,17 @@ def apply_changes(old: AppVariables, changes: VariableChanges) -> AppVariables:
     values = {name: value for name, value in {**old.values, **changes.values}.items() if value is not None}
     names = (name for name in values if name in (changes.unapproved if name in changes.values else old.unapproved))
     return AppVariables(values=values, unapproved=frozenset(names))
+
+
+def invert_changes(old: AppVariables, names: Collection[str], *, is_admin: bool) -> VariableChanges:
+    """Return the changes that restore these entries. Only an admin can restore an entry as approved."""
+    unapproved = tuple(name for name in names if name in old.unapproved or not is_admin)
+    return VariableChanges(values={name: old.values.get(name) for name in names}, unapproved=unapproved)
+
+
+async def store_changes(client: Client, app: str, changes: VariableChanges) -> None:
+    is_admin = (await client.whoami()).role is UserRole.ADMIN
+    await update_variables(client, app, lambda old: apply_changes(old, changes), is_admin=is_admin)
 
 
 async def fetch_variables(client: Client, app: str) -> AppVariables:

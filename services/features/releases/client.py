@@ -13,6 +13,7 @@ from swarmbus.kit.errors import InvalidArgument
 
 _UNKNOWN_TO_0_4: Final = (
     "runtimes",
+    "undoes",
     "commit",
     "commit_message",
     "is_dirty",

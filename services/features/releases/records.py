@@ -130,7 +130,11 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     rolls_back: bool = False
     """Whether a failure rolls back all services. Otherwise, each service's own failure action applies."""
     previous_variables: VariableChanges | None = None
-    """If the release only changes variables, the changes that restore them."""
+    """If the release keeps the code, the changes that restore the variables record. They are empty if it keeps that too."""
+    variables: VariableChanges | None = None
+    """The changes to the variables record that the release stores before its first step."""
+    undoes: tuple[int, ...] = ()
+    """For a rollback that keeps the code, the numbers of the partial releases that it undoes."""
     timeout_s: float | None = None
     idle_s: float = 60.0
     watch_s: float | None = None
@@ -266,7 +270,7 @@ class Release(Value, frozen=True, kw_only=True):
     images: dict[str, str] = {}
     """The image of each service, by service name."""
     is_partial: bool = False
-    """Whether the release changed only variables, and so doesn't describe the whole stack."""
+    """Whether the release changed only variables or settings, and so doesn't describe the whole stack."""
     can_restore: bool = False
     """Whether a rollback can restore the release."""
     origin: int = 0

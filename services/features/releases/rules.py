@@ -23,6 +23,7 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
 from swarmbus.kit.model.objects import Config, Resource, Secret, Service, get_stack_name
+from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 from swarmbus.kit.state.view import StoreView
 
 
@@ -61,6 +62,7 @@ def _replaces_broken_version(view: StoreView, service: Service) -> bool:
 PART = RulesPart(
     reserved_labels={
         ATTACHMENTS_LABEL: ON_SERVICES,
+        DECLARED_SIZE_LABEL: ON_SERVICES,
         VERIFY_LABEL_PREFIX: ON_SERVICES,
         RELEASE_STACK_LABEL: ADMINS_ONLY,
         RELEASE_STATE_LABEL: ADMINS_ONLY,

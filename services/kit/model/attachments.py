@@ -25,6 +25,7 @@ from swarmbus.kit.model.typed_data.legacy_forms import RequestEntry, format_requ
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
 
 ATTACHMENTS_LABEL: Final = "swarmbus.attached"
 """The label of a service that has its attachments as JSON."""
@@ -106,9 +107,9 @@ def parse_requests(entries: Mapping[str, str]) -> tuple[AttachmentRequest, ...]:
 
 
 def describe_entry(name: str) -> str:
-    """Describe an entry of a variables record, which is a variable or a request."""
+    """Describe an entry of a variables record, which is a variable, a setting, or a request."""
     if (entry := parse_request_key(name)) is None:
-        return name
+        return describe_routing_entry(name) or name
     return entry.variable or f"the attachment of {entry.noun} {entry.name}"
 
 

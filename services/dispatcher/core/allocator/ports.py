@@ -78,7 +78,9 @@ def _find_reusable_port_numbers(service: Service) -> dict[PortKey, int]:
     old = service.endpoint
     if old is None:
         return {}
-    named = {(p.published_port, p.protocol) for p in service.spec.endpoint.ports if p.published_port}
+    named = {
+        (p.published_port, p.protocol) for p in (*service.spec.endpoint.ports, *old.spec.ports) if p.published_port
+    }
     was_allocated = {_port_identity_key(port) for port in old.spec.ports if not port.published_port}
     return {
         _port_identity_key(port): port.published_port

@@ -17,6 +17,7 @@ from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
 from swarmbus.kit.model.workloads.persistent_paths import split_links
 from swarmbus.spec.stack.scaling import render_scaling_keys
@@ -218,7 +219,7 @@ def render_stack_file(
             lines += [f"    deploy: {{mode: replicated-job, restart_policy: {{condition: none}}{schedule}}}"]
             continue
         keys = render_scaling_keys(current)
-        if process_type == WEB and current and (labels := _build_access_labels(current, port)):
+        if process_type == WEB and current and (labels := _build_access_labels(without_domains(current), port)):
             keys["labels"] = _format_yaml(labels)
         canary = f", x-canary: {keys.pop('x-canary')}" if "x-canary" in keys else ""
         if "x-autoscale" not in keys:

@@ -13,6 +13,8 @@ from msgspec import Struct
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
+from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
+from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
 
 CHANGES_MAX: Final = 30
 _NAMES_MAX: Final = 10
@@ -24,9 +26,10 @@ _SETTING_NAMES: Final = {"endpoint": "ports", "args": "command", "update": "upda
 
 def summarize_plan(plan: ReleasePlan, current: Mapping[str, ServiceSpec]) -> tuple[ReleaseChange, ...]:
     """Return a plan's changes. ``current`` has the stored specs, because a plan's old specs aren't trusted."""
-    if plan.previous_variables is not None:
-        names = [name for name in plan.previous_variables.values if is_variable_key(name)]
-        return (ReleaseChange(settings=(_format_names("variable", names) if names else "changed attachments",)),)
+    if plan.previous_variables is not None and (keys := plan.previous_variables.values):
+        names, routes = list(filter(is_variable_key, keys)), list(filter(None, map(describe_routing_entry, keys)))
+        settings = (f"changed {_join(routes)}" if routes else "", _format_names("variable", names) if names else "")
+        return (ReleaseChange(settings=tuple(filter(None, settings)) or ("changed attachments",)),)
     found = (_compare(step.name, current.get(step.name), step.spec) for step in plan.all_steps)
     changes = sorted(filter(None, found), key=lambda each: not (each.old_image and each.image))
     if more := len(changes[CHANGES_MAX:]):
@@ -75,7 +78,7 @@ def _list_changed_fields(old: Struct, new: Struct, *, is_new_image: bool) -> Ite
 
 def _without_bookkeeping(labels: Mapping[str, str]) -> dict[str, str]:
     prefixes = ("swarmbus.deployed", "swarmbus.env", "swarmbus.platforms", "swarmbus.versions", "com.docker.stack.")
-    return {key: value for key, value in labels.items() if not key.startswith(prefixes)}
+    return {key: value for key, value in labels.items() if not key.startswith((*prefixes, DECLARED_SIZE_LABEL))}
 
 
 def _format_names(noun: str, names: Sequence[str]) -> str:

@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
+from swarmbus.features.releases.workflows.deploying.process_changes import (
+    apply_record_changes,
+    list_lasting_processes,
+    plan_process_changes,
+    release_process_changes,
+)
 from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 
@@ -10,8 +16,12 @@ __all__ = [
     "DeployOptions",
     "Deployment",
     "SourceDeploySettings",
+    "apply_record_changes",
+    "list_lasting_processes",
     "load_stack",
+    "plan_process_changes",
     "predict_release",
     "read_stack_file",
     "release_changes",
+    "release_process_changes",
 ]

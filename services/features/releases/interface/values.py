@@ -13,6 +13,7 @@ from swarmbus.features.releases.records import (
     ReleaseState,
     ReleaseStep,
     SettingsReport,
+    find_current_release,
 )
 
 __all__ = [
@@ -27,6 +28,7 @@ __all__ = [
     "ReleaseStep",
     "SettingsReport",
     "find_code_release",
+    "find_current_release",
     "format_commit",
     "get_deadline",
     "list_checked_ports",

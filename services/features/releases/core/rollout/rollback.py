@@ -46,6 +46,11 @@ def is_restorable(plan: ReleasePlan, step: ReleaseStep) -> bool:
     return plan.previous_variables is not None or not is_unscheduled_job(step.spec)
 
 
+def keeps_deployment(plan: ReleasePlan, step: ReleaseStep) -> bool:
+    """Return whether a step of a partial release only scales a process, restarts it, or changes its routes."""
+    return bool(plan.previous_variables and step.old and step.spec and is_same_deployment(step.old, step.spec))
+
+
 def get_previous_spec(plan: ReleasePlan, step: ReleaseStep) -> ServiceSpec | None:
     return plan.rollback_targets.get(step.name, step.old)
 
@@ -222,13 +227,15 @@ def judge_rollback(
     warnings = tuple(f"the rollback removed or changed {each}" for each in lost)
     if remaining or missing or not is_running:
         return ReleaseState.FAILED, warnings
-    if plan.previous_variables is not None:
+    if plan.previous_variables is not None and plan.previous_variables.values:
         out.append(Note(f"the variables of {plan.stack} are unchanged"))
     return ReleaseState.ROLLED_BACK, warnings
 
 
 def describe_restored(plan: ReleasePlan, step: ReleaseStep, service: Service) -> Iterator[Note]:
     restored = "its previous version" if plan.previous_variables is None else "with its previous variables"
+    if keeps_deployment(plan, step):
+        restored = "with its previous settings"
     yield Note(f"{service.name} runs {restored} again")
     if step.old is not None and step.old.task.container.image != service.spec.task.container.image:
         yield Note(f"warning: {service.name} also lost its earlier update, which was not complete; deploy it again")
@@ -239,4 +246,6 @@ def _has_new_spec(plan: ReleasePlan, step: ReleaseStep, service: Service | None)
     old = get_previous_spec(plan, step)
     if service is None or old == step.spec:
         return False
+    if keeps_deployment(plan, step):
+        return service.spec == step.spec
     return has_step_result(plan, step, service.spec) and (old is None or not is_same_deployment(old, service.spec))

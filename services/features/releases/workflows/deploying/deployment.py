@@ -331,7 +331,7 @@ class Deployment:
             rolls_back=plan.is_app or plan.is_rollback if options.rolls_back is None else options.rolls_back,
             timeout_s=options.timeout_s,
             idle_s=options.idle_s,
-            watch_s=options.watch_s,
+            watch_s=plan.watch_s if options.watch_s is None else options.watch_s,
             quiet=options.quiet,
             follows=options.follows,
             is_detached=not (options.wait or options.keeps_order or plan.is_app),

@@ -32,7 +32,6 @@ from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
     Changes,
-    VariableChanges,
     is_app_process,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -111,8 +110,7 @@ async def release_changes(
         except SwarmError as error:
             error.add_note("the change is stored, and takes effect with the next release")
             raise
-    unapproved = tuple(name for name in changes if name in old.unapproved or not is_admin)
-    previous = VariableChanges(values={name: old.values.get(name) for name in changes}, unapproved=unapproved)
+    previous = variables_record.invert_changes(old, changes, is_admin=is_admin)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)
     await _update_processes(deployment, release, changes, plan_specs)
     # Without its database's address, an application may fall back to a local file.

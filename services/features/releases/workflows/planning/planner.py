@@ -41,7 +41,7 @@ from swarmbus.features.releases.workflows.planning.retained import (
 )
 from swarmbus.features.releases.workflows.previews.ttl import with_expiry
 from swarmbus.features.releases.workflows.rollout.backup_steps import plan_backups
-from swarmbus.features.releases.workflows.stack.last_applied import get_stored_fingerprint
+from swarmbus.features.releases.workflows.stack.last_applied import get_stored_fingerprint, keep_chosen_size
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit import errors
 from swarmbus.kit.messages.control import Filters
@@ -56,8 +56,9 @@ from swarmbus.kit.model.security.generated_secrets import retain_generated_secre
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
-from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, VARIABLES_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
+from swarmbus.kit.model.workloads.service_size import is_same_size
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
@@ -67,6 +68,7 @@ from swarmbus.operations.scaling import list_scaling_warnings
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
 from swarmbus.operations.variables_record import (
     AppVariables,
+    add_settings,
     add_variables,
     check_used_variables,
     fetch_variables,
@@ -219,6 +221,10 @@ class DeploymentPlanner:
         check_used_variables(file.used_variables, variables)
 
         def with_variables(spec: ServiceSpec) -> ServiceSpec:
+            if (current := processes.get(spec.annotations.name)) is not None:
+                labels = {PROGRAM: current.annotations.labels[PROGRAM], **spec.annotations.labels}
+                spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+                spec = keep_chosen_size(spec, current, is_generated=bool(file.retired))
             trusted = select_trusted_specs(spec, processes.values(), variables.values, admin_only)
             return add_variables(retain_generated_secrets(spec, trusted), variables, admin_only)
 
@@ -227,7 +233,8 @@ class DeploymentPlanner:
             for spec in resolve_service_references(specs, ids, self.snapshot.networks)
         )
         promoted = admin_only.find_promoted(file.services, self.snapshot.service_specs)
-        return plan_services(wanted, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
+        routed = add_settings(list(wanted), variables, admin_only)
+        return plan_services(routed, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
 
     async def _order_and_check(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
         """Put the plan's steps in order, and add its warnings. Raises the error that would reject one of its writes."""
@@ -252,7 +259,7 @@ class DeploymentPlanner:
             plan,
             steps=create_login_services_late(steps, self.snapshot.admin_only.newly_trusted),
             backups=await plan_backups(self._context, file, coming),
-            notices=(*file.remarks, *notices, *warnings, *leftovers),
+            notices=(*file.remarks, *notices, *warnings, *leftovers, *_describe_overridden_sizes(plan, file)),
             swarm_differences=tuple(find_file_differences(file)) if is_first else (),
         )
         return await admit_plan(client, plan, file, self._plan_expiry_write(file.name))
@@ -274,6 +281,15 @@ class DeploymentPlanner:
         exists = ("config", name) in select_current_versions(self.snapshot.payloads)
         spec = ConfigSpec(annotations=Annotations(name=name, labels=self._expiry.labels))
         return PlannedConfig(action="update" if exists else "create", spec=spec)
+
+
+def _describe_overridden_sizes(plan: DeploymentPlan, file: StackFile) -> list[str]:
+    declared = {each.annotations.name: each for each in file.services}
+    return [
+        f"{step.name} keeps its current scale, which overrides the stack file until you change the replicas there"
+        for step in plan.steps
+        if step.spec is not None and not is_same_size(step.spec, declared.get(step.name, step.spec))
+    ]
 
 
 async def prepare_deployment(

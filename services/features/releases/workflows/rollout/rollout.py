@@ -28,6 +28,7 @@ from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data
+from swarmbus.operations.variables_record import store_changes
 
 
 class OtherReleases(Struct, frozen=True):
@@ -116,6 +117,8 @@ class Rollout:
             case events.Observe():
                 return await reader.read(request)
             case events.Apply():
+                if plan.variables is not None and request.step in plan.steps[:1]:
+                    await store_changes(context.client, plan.stack, plan.variables)
                 service = await apply_service_step(context, request.step, request.current)
                 if service is not None and request.skips_canary:
                     service = await skip_canary(context.client, service)

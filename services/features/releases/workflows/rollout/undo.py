@@ -6,12 +6,11 @@ Invariant: a service that a newer release supersedes, or that another client has
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from functools import partial
 
 from msgspec.structs import replace
 
 from swarmbus.client.crud import CONFLICTS_MAX
-from swarmbus.features.releases.core.rollout.rollback import get_previous_spec, is_replacement_of
+from swarmbus.features.releases.core.rollout.rollback import get_previous_spec, is_replacement_of, keeps_deployment
 from swarmbus.features.releases.core.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.records import (
     ReleasePlan,
@@ -27,16 +26,15 @@ from swarmbus.kit.model.rollback_data import (
     describe_rollback_data,
     keep_current_data,
 )
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.service_size import is_same_except_size, with_size_of
+from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import apply_changes, update_variables
+from swarmbus.operations.variables_record import store_changes
 
 
 async def undo_steps(
@@ -90,17 +88,19 @@ async def _restore_replacements(
 
 
 async def _restore_variables(context: Context, plan: ReleasePlan) -> None:
-    if plan.previous_variables is not None:
+    if plan.previous_variables is not None and plan.previous_variables.values:
         context.output.print_to_stderr(f"restoring the previous variables of {plan.stack}")
-        restore = partial(apply_changes, changes=plan.previous_variables)
-        is_admin = await context.get_role() is UserRole.ADMIN
-        await update_variables(context.client, plan.stack, restore, is_admin=is_admin)
+        await store_changes(context.client, plan.stack, plan.previous_variables)
 
 
 async def _undo_unless_changed(
     context: Context, plan: ReleasePlan, step: ReleaseStep, service: Service
 ) -> list[Service]:
     """Undo a step, and return the service to wait for, if any. A second rollback would restore the failed version."""
+    if keeps_deployment(plan, step) and step.old is not None and step.spec is not None:
+        # The service's own rollback would keep the new size, and could restore earlier code.
+        is_undone = with_secret_versions_of(step.old, service.spec) == service.spec
+        return [service if is_undone else await replace_spec(context, service, step.spec, step.old)]
     for attempts_left in reversed(range(CONFLICTS_MAX)):
         if not has_step_result(plan, step, service.spec):
             break
@@ -154,6 +154,7 @@ async def _undo_step(context: Context, plan: ReleasePlan, step: ReleaseStep, ser
     if (
         previous is None
         or old != wanted
+        or (plan.undoes and not is_same_size(old, service.spec))
         or is_same_except_size(old, service.spec)
         or ((keeps_more or not is_stable) and not is_same_deployment(old, previous))
     ):

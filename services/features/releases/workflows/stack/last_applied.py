@@ -16,9 +16,17 @@ from msgspec.structs import replace
 from swarmbus.features.releases.workflows.stack.versions import PLATFORMS, PROGRAM, VERSIONS
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
+from swarmbus.kit.model.workloads.service_size import (
+    DECLARED_SIZE,
+    is_same_size,
+    record_declared_size,
+    with_declared_size,
+    with_size_of,
+)
 
 _INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PLATFORMS, PROGRAM, VERSIONS})
 """Labels that deployments set for their own bookkeeping."""
@@ -44,9 +52,27 @@ def compute_fingerprint(spec: ServiceSpec) -> str:
     return hashlib.sha256(serialized.encode()).hexdigest()[:_FINGERPRINT_LENGTH]
 
 
+def keep_chosen_size(wanted: ServiceSpec, current: ServiceSpec, *, is_generated: bool) -> ServiceSpec:
+    """Return a process's spec with the size that a user chose, unless the size in its stack file was edited since.
+
+    ``is_generated`` is set if the file was generated for this deployment, and so repeats the current size.
+    """
+    if not (isinstance(wanted.mode, Replicated) and isinstance(current.mode, Replicated)):
+        return wanted
+    if is_generated:
+        return DECLARED_SIZE.write(wanted, DECLARED_SIZE.read(current))
+    if DECLARED_SIZE.is_set(current):
+        is_overridden = is_same_size(wanted, with_declared_size(current))
+    else:  # `service scale` overrides only the default of one replica.
+        unscaled = replace(current, mode=wanted.mode, autoscale=wanted.autoscale)
+        is_default = wanted.mode.replicas == 1 < current.mode.replicas
+        is_overridden = is_default and compute_fingerprint(unscaled) == get_stored_fingerprint(current)
+    return record_declared_size(with_size_of(wanted, current), wanted) if is_overridden else wanted
+
+
 def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec without the fields that a stack file can't set."""
-    spec = without_attachments(without_app_variables(spec))
+    spec = without_attachments(without_app_variables(without_domains(with_declared_size(spec))))
     container = spec.task.container
     container = replace(
         container,

@@ -1,0 +1,114 @@
+"""Changes an application's settings or scale, or restarts it. Each is a release that needs no source, and runs no job.
+
+Processes that fail are recorded in ``deployment.failures``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from swarmbus.features.releases.interface.deploying import (
+    Deployment,
+    apply_record_changes,
+    list_lasting_processes,
+    plan_process_changes,
+    release_process_changes,
+)
+from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
+from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_fixed_replicas, with_replica_range
+from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
+from swarmbus.operations import variables_record
+from swarmbus.operations.context import Context
+
+
+async def change_settings(deployment: Deployment, app: str, source: str, changes: Changes) -> bool:
+    """Release changes to the entries of the variables record. Return False if they change no process, and are only stored.
+
+    ``source`` names the command in the release history. A change that the cluster rejects isn't stored.
+    """
+    context = deployment.context
+    is_admin = await context.get_role() is UserRole.ADMIN
+    await _check_not_deploying(context, app)
+    processes = await list_lasting_processes(context, app)
+    old = await variables_record.fetch_variables(context.client, app)
+    stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
+    specs = await apply_record_changes(context, [each.spec for each in processes], old, stored)
+    plan = await plan_process_changes(context, app, processes, specs)
+    if not plan.steps:
+        await variables_record.store_changes(context.client, app, stored)
+        return False
+    previous = variables_record.invert_changes(old, changes, is_admin=is_admin)
+    release = ReleasePlan(stack=app, source=source, variables=stored, previous_variables=previous)
+    await release_process_changes(deployment, plan, release)
+    return True
+
+
+async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int | tuple[int, int]]) -> bool:
+    """Set the number of tasks of these process types, or their autoscaling range. Return False if they already have it."""
+    context, specs = deployment.context, []
+    processes = await _select_processes(context, app, replicas)
+    await _check_not_deploying(context, app)
+    current = find_current_release(await context.client.releases.list(app))
+    deployed = None if current is None else (await context.client.releases.get(app, current.number)).plan
+    for process, size in zip(processes, replicas.values(), strict=True):
+        old = process.spec
+        if not isinstance(old.mode, Replicated):
+            raise FailedPrecondition(f"cannot scale {process.name}: it is global, so it runs one task on each node")
+        new = with_fixed_replicas(old, size) if isinstance(size, int) else with_replica_range(old, *size)
+        if isinstance(size, int) and (auto := get_active_autoscale(old)):
+            resumed = f"{process.name.removeprefix(f'{app}_')}={auto.min_replicas}-{auto.max_replicas}"
+            context.output.print_to_stderr(
+                f"warning: this suspends the autoscaling of {process.name}; to resume it, run `swarmctl app scale -a {app} {resumed}`"
+            )
+        declared = old if deployed is None or DECLARED_SIZE.is_set(old) else deployed.specs.get(process.name, old)
+        specs.append(record_declared_size(new, with_declared_size(declared)))
+    sizes = (f"{name}={x if isinstance(x, int) else '-'.join(map(str, x))}" for name, x in replicas.items())
+    return await _release_specs(deployment, app, f"app scale {' '.join(sizes)}", processes, specs)
+
+
+async def restart_app(deployment: Deployment, app: str, processes: Sequence[str] = ()) -> None:
+    """Replace the tasks of these process types, or of all, with a rolling update."""
+    selected = await _select_processes(deployment.context, app, dict.fromkeys(processes))
+    if not (running := [each for each in selected if each.spec.mode != Replicated(replicas=0)]):
+        raise FailedPrecondition(f"cannot restart {', '.join(processes) or app}: it has no replicas")
+    await _check_not_deploying(deployment.context, app)
+    specs = [replace(x.spec, task=replace(x.spec.task, force_update=x.spec.task.force_update + 1)) for x in running]
+    await _release_specs(deployment, app, " ".join(("app restart", *processes)), running, specs)
+
+
+async def _release_specs(
+    deployment: Deployment, app: str, source: str, processes: Sequence[Service], specs: Sequence[ServiceSpec]
+) -> bool:
+    plan = await plan_process_changes(deployment.context, app, processes, specs)
+    if plan.steps:
+        await release_process_changes(deployment, plan, ReleasePlan(stack=app, source=source))
+    return bool(plan.steps)
+
+
+async def _select_processes(context: Context, app: str, types: Collection[str]) -> list[Service]:
+    """Return the long-running processes of these types, or all of them. Raises NotFound."""
+    lasting = await list_lasting_processes(context, app)
+    known = {x.name.removeprefix(f"{app}_"): x for x in lasting if isinstance(x.spec.mode, Replicated | Global)}
+    if not known:
+        error = NotFound(f"application {app!r} is not deployed, or has only jobs")
+        error.add_note("`swarmctl app ls` lists the applications")
+        raise error
+    if unknown := [name for name in types if name not in known]:
+        raise NotFound(f"{app} has no long-running process {unknown[0]!r}; available processes: {', '.join(known)}")
+    return [known[name] for name in types or known]
+
+
+async def _check_not_deploying(context: Context, app: str) -> None:
+    """Raise Conflict during a deployment, whose remaining steps or rollback a changed service would stop."""
+    for each in await context.client.releases.list(app):
+        if not each.is_partial and each.state in {ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK}:
+            error = Conflict(f"release {each.number} of {app} is in progress, so nothing was changed")
+            error.add_note(f"try again when `swarmctl stack history {app}` shows its outcome")
+            raise error

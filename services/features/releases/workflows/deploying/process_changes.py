@@ -1,0 +1,102 @@
+"""Releases a change to an application's running processes that keeps their code, and runs no job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from swarmbus.features.releases.records import PlanAction, ReleasePlan
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
+from swarmbus.features.releases.workflows.planning.admission import admit_plan
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.completion import (
+    Completion,
+    get_permitted_completion,
+    is_migration,
+    is_unscheduled_job,
+)
+from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_app_processes
+from swarmbus.operations.variables_record import AppVariables, add_settings, add_variables, apply_changes, store_changes
+from swarmbus.spec.field_differences import diff_specs
+from swarmbus.spec.stack.file import StackFile
+
+
+async def list_lasting_processes(context: Context, app: str) -> list[Service]:
+    """Return an application's processes, except those that run once, because an update would run them again."""
+    processes = [each for each in await list_app_processes(context, app) if not is_unscheduled_job(each.spec)]
+    ids = tuple(each.id for each in processes if get_permitted_completion(each.spec) is Completion.ONCE)
+    tasks = await context.client.tasks.list(Filters(service_ids=ids)) if ids else ()
+    return [x for x in processes if not is_migration(x, [task for task in tasks if task.service_id == x.id])]
+
+
+async def apply_record_changes(
+    context: Context, specs: Sequence[ServiceSpec], old: AppVariables, changes: VariableChanges
+) -> Sequence[ServiceSpec]:
+    """Return the processes' specs after these changes. Only a change to a variable replaces their tasks."""
+    new, admin_only = apply_changes(old, changes), await fetch_admin_only(context, specs)
+    if any(map(is_variable_key, changes.values)):
+        specs = [add_variables(each, new, admin_only) for each in specs]
+    return add_settings(specs, new, admin_only) if any(map(describe_routing_entry, changes.values)) else specs
+
+
+async def plan_process_changes(
+    context: Context, app: str, services: Sequence[Service], specs: Iterable[ServiceSpec]
+) -> DeploymentPlan:
+    """Return the plan that gives each service its spec, or raise the error with which the cluster would reject it."""
+    steps = tuple(
+        ServiceStep(
+            verb=PlanAction.UPDATE,
+            name=each.name,
+            service_id=each.id,
+            old=each.spec,
+            spec=spec,
+            differences=diff_specs(each.spec, spec),
+        )
+        for each, spec in zip(services, specs, strict=True)
+        if spec != each.spec
+    )
+    return await admit_plan(
+        context.client, DeploymentPlan(stack=app, steps=steps), StackFile(name=app, services=()), None
+    )
+
+
+async def release_process_changes(deployment: Deployment, plan: DeploymentPlan, release: ReleasePlan) -> None:
+    """Run a plan as a partial release. ``release`` has its source, and its changes to the variables record."""
+    release = replace(
+        release,
+        steps=to_release_steps(plan.steps),
+        built=tuple(each.name for each in plan.steps),
+        is_app=True,
+        previous_variables=release.previous_variables or VariableChanges(values={}),
+        watch_s=None if any(map(_starts_tasks, plan.steps)) else 0.0,
+    )
+    if release.variables is not None:
+        try:
+            if release.steps:
+                await deployment.release(release)
+                return
+        except InvalidArgument as error:  # A leader of version 0.4.0 doesn't store the changes itself.
+            if not error.has_unknown_field("StartReleaseRequest.plan.variables"):
+                raise
+        await store_changes(deployment.context.client, plan.stack, release.variables)
+    await deployment.release(replace(release, variables=None))
+
+
+def _starts_tasks(step: ServiceStep) -> bool:
+    old, new = step.old, step.spec
+    if old is None or new is None or not is_same_work(old, new):
+        return True
+    if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated):
+        return new.mode.replicas > (old.mode.replicas if old.autoscale == new.autoscale else 0)
+    return False
