@@ -105,7 +105,11 @@ class TerminalDisplay:
 def format_overall_progress(progress: Progress) -> str:
     counts = f"overall progress: {progress.done} out of {progress.desired} tasks"
     if progress.job:
-        counts = f"job progress: {progress.done} out of {progress.desired} complete"
+        counts = (
+            f"job progress: {progress.done} out of {progress.desired} complete"
+            if progress.desired
+            else "no run in progress"
+        )
     match progress.stage:
         case Stage.WORKING:
             return f"{counts} ({format_status_message(progress.message)})" if progress.message else counts

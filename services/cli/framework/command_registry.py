@@ -9,6 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.socket import SOCKET_VARIABLE
@@ -109,6 +110,7 @@ class CommandExtension(Struct, frozen=True, kw_only=True):
     """Runs after the command has validated its flags, and before it changes anything. An error stops the command.
 
     For ``init``, it can return a step to run in the new cluster, whose output and exit code replace the command's.
+    For a command of ``with_extensions``, it can change the flags, or return a step that runs instead of the command.
     """
 
 
@@ -121,12 +123,29 @@ class CommandsPart(FeaturePart, frozen=True, kw_only=True):
     subcommands: Mapping[str, str] = {}
     """The module whose ``COMMANDS`` follow those of another group, by the name of that group."""
     extensions: Mapping[str, str] = {}
-    """The module whose ``EXTENSION`` extends a command, by the name of the command: ``init`` or ``node drain``."""
+    """The module whose ``EXTENSION`` extends a command, by the name of the command, such as ``node drain``."""
 
 
 def load_command_extensions(command: str) -> list[CommandExtension]:
     modules = (part.extensions[command] for part in load_parts(CommandsPart) if command in part.extensions)
     return [importlib.import_module(module).EXTENSION for module in modules]
+
+
+def with_extensions(command: Command) -> Command:
+    """Return a top-level command with the flags and steps that features add to it."""
+
+    def add_arguments(parser: CommandParser) -> None:
+        command.arguments(parser)
+        for extension in load_command_extensions(command.name):
+            extension.arguments(parser)
+
+    async def run(context: Context, flags: argparse.Namespace) -> int | None:
+        for extension in load_command_extensions(command.name):
+            if step := await extension.prepare(context, flags):
+                return await step(context, flags)
+        return await command.run(context, flags)
+
+    return replace(command, arguments=add_arguments, run=run)
 
 
 def build_command_parser(group: CommandGroup, command: Command) -> CommandParser:

@@ -1,4 +1,4 @@
-"""Hints for Docker and SwarmKit commands and flags that swarmctl doesn't have.
+"""Hints for Docker, SwarmKit, and Heroku commands and flags that swarmctl doesn't have.
 
 A test checks that every flag and subcommand of the installed Docker CLI either exists in swarmctl or is listed here.
 """
@@ -7,14 +7,21 @@ from __future__ import annotations
 
 _ENV_HINT = "for an application's variables, use `swarmctl env set APP NAME=VALUE`, `env unset`, or `env ls`"
 NOUNS = {
-    "config:get": _ENV_HINT,
-    "config:set": _ENV_HINT,
-    "config:unset": _ENV_HINT,
+    "addons": "try `swarmctl db ls`",
+    "apps": "try `swarmctl app ls` or `swarmctl app info`",
+    "config": _ENV_HINT,
+    "domains": "try `swarmctl app domain add HOST` or `swarmctl app domain ls`",
+    "maintenance": "try `swarmctl app maintenance on`",
+    "pg": "try `swarmctl db ls` or `swarmctl db connect NAME`",
+    "pipelines": "try `swarmctl app promote --to APP`",
+    "ps:restart": "try `swarmctl app restart`",
+    "ps:scale": "try `swarmctl app scale web=2`",
+    "releases": "try `swarmctl history APP`, or `swarmctl deploy --rollback`",
     "swarm": "use `swarmctl cluster` for settings and join tokens, and `supervisor up` to create or join a cluster",
     "container": "containers run as tasks: try `swarmctl task` or `swarmctl service ps`",
-    "ps": "try `swarmctl service ps SERVICE` or `swarmctl task ls`",
+    "ps": "try `swarmctl app info`, `swarmctl service ps SERVICE`, or `swarmctl task ls`",
     "ls": "try `swarmctl service ls` or `swarmctl node ls`",
-    "info": "try `swarmctl cluster inspect` and `swarmctl node ls`",
+    "info": "try `swarmctl app info`, or `swarmctl cluster inspect` and `swarmctl node ls`",
     "inspect": "try `swarmctl service inspect SERVICE`; other object types also have `inspect`",
     "compose": "try `swarmctl stack deploy -c FILE STACK`",
     "join": "to join a host, run `supervisor up --join-addr HOST:PORT --join-token TOKEN` on it",
@@ -24,6 +31,11 @@ _NETWORK_CONNECT_HINT = (
     "use the node's container engine for standalone containers, or `swarmctl service update --network-add` for tasks"
 )
 VERBS = {
+    "app config": _ENV_HINT,
+    "app create": "run `swarmctl deploy` in the application's directory",
+    "app logs": "try `swarmctl logs APP`",
+    "app rm": "try `swarmctl stack rm APP`",
+    "app rollback": "try `swarmctl stack rollback APP`",
     "config get": _ENV_HINT,
     "config set": _ENV_HINT,
     "config unset": _ENV_HINT,

@@ -23,12 +23,12 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl import docker --stack shop --rollback --apply",
     ),
     "swarmctl env set": (
-        "swarmctl env set shop DEBUG=false ALLOWED_HOSTS=shop.example.org",
+        "swarmctl env set DEBUG=false ALLOWED_HOSTS=shop.example.org",
         "swarmctl env set shop SECRET_KEY",
         "swarmctl env set shop --env-file production.env",
     ),
     "swarmctl run": (
-        "swarmctl run shop -- python manage.py createsuperuser",
+        "swarmctl run python manage.py createsuperuser",
         "swarmctl run --process worker shop -- sh",
     ),
     "swarmctl volume backup": (
@@ -163,6 +163,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl service logs --since 10m --timestamps web",
     ),
     "swarmctl logs": (
+        "swarmctl logs -f --app shop",
         "swarmctl logs --tail 20 web",
         "swarmctl logs -f web.1",
         "swarmctl logs --since 10m --node n2",

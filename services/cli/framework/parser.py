@@ -62,17 +62,19 @@ class CommandParser(CheckingParser):
         """Split into flags, the arguments from the first positional one, and the arguments after ``--`` (or None).
 
         Used by commands that end with another command, whose flags must not be parsed here. Positional arguments that
-        the parser declares precede that command, and are returned among the flags.
+        the parser declares precede that command, and are returned among the flags. An optional one counts only if
+        ``--`` or a flag of this parser follows it, and no flag with its metavar precedes it.
         """
         arguments = list(arguments)
-        index, declared = 0, len(self._get_positional_actions())
+        index, declared = 0, self._get_positional_actions()
         while index < len(arguments):
             arguments[index : index + 1] = self._split_short_flags(arguments[index])
             argument = arguments[index]
             if argument == "--":
                 return list(arguments[:index]), [], list(arguments[index + 1 :])
-            if declared and not argument.startswith("-"):
-                declared -= 1
+            is_declared = declared and (declared[0].nargs != "?" or any(map(self._is_flag, arguments[index + 1 :][:1])))
+            if is_declared and not argument.startswith("-"):
+                declared.pop(0)
             elif not argument.startswith("-") or argument == "-":
                 rest = list(arguments[index:])
                 if "--" in rest:
@@ -80,8 +82,15 @@ class CommandParser(CheckingParser):
                     return list(arguments[:index]), rest[:cut], rest[cut + 1 :]
                 return list(arguments[:index]), rest, None
             action = self._option_string_actions.get(argument)
+            if (flag := self._option_string_actions.get(argument.partition("=")[0])) is not None:
+                declared = [each for each in declared if each.nargs != "?" or each.metavar != flag.metavar]
             index += 2 if action is not None and action.nargs is None else 1
         return list(arguments), [], None
+
+    def _is_flag(self, argument: str) -> bool:
+        name = argument.partition("=")[0] if argument.startswith("--") else self._split_short_flags(argument)[0]
+        action = self._option_string_actions.get(name[:2])  # A short flag's value can follow it directly.
+        return name == "--" or name in self._option_string_actions or (action is not None and action.nargs is None)
 
     def _split_short_flags(self, argument: str) -> list[str]:
         """Split combined short flags (``-dp``) into separate flags. The last one may take a value."""

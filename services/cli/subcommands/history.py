@@ -9,8 +9,8 @@ from typing import Any
 from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json, to_json_value
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_no_trunc_flag
+from swarmbus.cli.framework.command_registry import Command, with_extensions
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag, add_no_trunc_flag
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.ids import NodeId
@@ -32,7 +32,12 @@ _BOOKKEEPING = ("meta", "previous_spec", "previous_spec_version")
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("ref", metavar="OBJECT", help="ID, name, or ID prefix of any object, including a removed one")
+    parser.add_argument(
+        "ref",
+        nargs="?",
+        metavar="OBJECT",
+        help="ID, name, or ID prefix of any object, including a removed one; or an application",
+    )
     add_boolean_flag(parser, "-r", "--related", help="include the tasks of a service or node")
     parser.add_argument(
         "--last",
@@ -45,6 +50,8 @@ def _add_arguments(parser: CommandParser) -> None:
 
 
 async def _show_history(context: Context, flags: argparse.Namespace) -> None:
+    if flags.ref is None:
+        raise UsageError("missing: OBJECT", "see `swarmctl history --help`")
     limit = parsing.parse_int(flags.last, "--last", least=1)
     reply = await context.client.history(flags.ref, related=flags.related, limit=limit)
     if flags.json:
@@ -166,5 +173,12 @@ def _format_value(value: Any) -> str:
 
 
 COMMANDS = (
-    Command(name="history", summary="show an object's change history", arguments=_add_arguments, run=_show_history),
+    with_extensions(
+        Command(
+            name="history",
+            summary="show an object's change history, or an application's releases",
+            arguments=_add_arguments,
+            run=_show_history,
+        )
+    ),
 )

@@ -354,12 +354,15 @@ def _add_logs_arguments(parser: CommandParser) -> None:
     )
 
 
-async def _show_service_logs(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+async def show_service_logs(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting.log_view import TaskLogPrinter, sort_by_time  # noqa: PLC0415 - loaded only to read logs
     from swarmbus.kit.model import parsing  # noqa: PLC0415 - slow to import
 
     if not flags.refs and not flags.node:
-        raise UsageError("no log source was specified", "specify a service, a task, or --node NODE")
+        raise UsageError(
+            "no log source was specified",
+            "specify a service, a task, or --node NODE; `swarmctl logs` also accepts an application",
+        )
     if flags.json and flags.raw:
         raise UsageError("--json cannot be combined with --raw", "use only one of them")
     tail = -1 if flags.tail == "all" else parsing.parse_int(flags.tail, "--tail")
@@ -487,7 +490,7 @@ COMMANDS = (
         run=_scale_services,
     ),
     Command(
-        name="logs", summary="show task logs", arguments=_add_logs_arguments, run=_show_service_logs, aliases=("log",)
+        name="logs", summary="show task logs", arguments=_add_logs_arguments, run=show_service_logs, aliases=("log",)
     ),
     Command(
         name="rm",

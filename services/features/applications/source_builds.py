@@ -103,7 +103,8 @@ async def _package_directory(
     # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
     stack = app if all(is_confined(each.task) for each in owners) else ""
     runtimes = ", ".join(each.version for each in toolchains if each.version)
-    return PackagedApp(program, tag, [each.summary for each in toolchains], warnings, is_deployed, stack, runtimes)
+    summaries, advice = [each.summary for each in toolchains], [x for each in toolchains for x in each.advice]
+    return PackagedApp(program, tag, summaries, warnings, is_deployed, stack, runtimes, advice)
 
 
 def _build_image(

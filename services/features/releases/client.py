@@ -17,6 +17,7 @@ _UNKNOWN_TO_0_4: Final = (
     "commit",
     "commit_message",
     "is_dirty",
+    "notices",
 )
 _NEW_IN_0_4: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope", "follows")
 _UNKNOWN_TO_0_3: Final = (*_UNKNOWN_TO_0_4, *_NEW_IN_0_4)

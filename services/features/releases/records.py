@@ -158,6 +158,8 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     commit: str = ""
     commit_message: str = ""
     is_dirty: bool = False
+    notices: tuple[int, ...] = ()
+    """The checksums of the lines that the next deployment doesn't repeat."""
 
     @property
     def has_chosen_path(self) -> bool:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 from typing import Final
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, UsageError
-from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes, find_directory_app
+from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.objects import Service
 
 APP_HELP: Final = "name of the application (default: the one in the current directory)"
 
@@ -30,6 +30,8 @@ def get_named_app(flags: argparse.Namespace) -> str | None:
 
 async def resolve_app(context: Context, flags: argparse.Namespace) -> str:
     """Return the deployed application that the arguments name, or that of the current directory. Raises NotFound."""
+    from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes  # noqa: PLC0415 - slow to import
+
     name = get_named_app(flags)
     name = await require_directory_app(context) if name is None else name
     await fetch_app_processes(context, name)
@@ -38,7 +40,40 @@ async def resolve_app(context: Context, flags: argparse.Namespace) -> str:
 
 async def require_directory_app(context: Context) -> str:
     """Return the name of the current directory's application, which may not be deployed yet."""
-    if name := await find_directory_app(context, Path()):
+    from swarmbus.features.applications.workflows.app_lookup import find_directory_app  # noqa: PLC0415 - slow to import
+
+    if name := await find_directory_app(context):
         return name
     hint = "use --app APP, or run the command in the application's directory; `swarmctl app ls` lists the applications"
     raise UsageError("the application's name is required", hint)
+
+
+async def extract_apps(
+    context: Context, flags: argparse.Namespace, *, has_default: bool = True
+) -> dict[str, list[Service]]:
+    """Remove the applications from ``flags.refs``, and return their processes and those of ``--app``.
+
+    A service takes precedence over an application with the same name.
+    """
+    candidates = [each for each in flags.refs if not await _is_service(context, each)]
+    uses_directory = has_default and not flags.refs and flags.app is None
+    if not candidates and not uses_directory and flags.app is None:
+        return {}
+    from swarmbus.features.applications.workflows import app_lookup  # noqa: PLC0415 - slow to import
+
+    apps = await app_lookup.list_processes_by_app(context)
+    found = {name: apps[name] for name in candidates if name in apps}
+    flags.refs = [each for each in flags.refs if each not in found]
+    if flags.app is not None:
+        found[flags.app] = await app_lookup.fetch_app_processes(context, flags.app)
+    elif uses_directory and (name := await app_lookup.find_directory_app(context)) in apps:
+        found[name] = apps[name]
+    return found
+
+
+async def _is_service(context: Context, ref: str) -> bool:
+    try:
+        service = await context.client.services.get(ref)
+    except (NotFound, FailedPrecondition):
+        return False
+    return ref.lower() in {service.id, service.name.lower()}

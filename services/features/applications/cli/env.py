@@ -5,46 +5,77 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import replace_control_chars
+from swarmbus.cli.formatting.output import SafeText, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag, add_repeatable_flag
+from swarmbus.features.applications.cli.app_argument import (
+    add_app_argument,
+    get_named_app,
+    require_directory_app,
+)
 from swarmbus.features.applications.workflows import environment
-from swarmbus.features.applications.workflows.source.directory_deploy import check_app_name
+from swarmbus.features.applications.workflows.app_lookup import (
+    fetch_app_processes,
+    find_directory_app,
+    list_processes_by_app,
+)
 from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
 from swarmbus.features.releases.interface.deploying import DeployOptions
-from swarmbus.kit.errors import InvalidArgument, NotFound
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stacks import check_stack_name, list_stack_services
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import read_literal_env_file
+from swarmbus.spec.suggestions import find_closest_name
 
 
-def _add_app_argument(parser: CommandParser) -> None:
-    parser.add_argument("app", metavar="APP", help="name of the application")
+async def _select_app(context: Context, flags: argparse.Namespace, positional: str | None) -> str:
+    """Return the application. Only a positional name or the directory can select one that doesn't exist yet."""
+    if positional is not None:
+        check_stack_name(positional, "APP")
+        return positional
+    if flags.app is None:
+        return await require_directory_app(context)
+    check_stack_name(flags.app, "--app")
+    if not await _is_known_app(context, flags.app):
+        await fetch_app_processes(context, flags.app)
+    return str(flags.app)
 
 
-def _check_app_argument(name: str) -> None:
-    try:
-        check_app_name(name)
-    except InvalidArgument as error:
-        raise InvalidArgument.of(tuple(replace(each, path="APP") for each in error.problems)) from None
+async def _is_known_app(context: Context, name: str) -> bool:
+    return bool(await list_stack_services(context, name) or (await fetch_variables(context.client, name)).values)
+
+
+async def _warn_about_typo(context: Context, app: str) -> None:
+    apps = await list_processes_by_app(context)
+    if app not in apps and (closest := find_closest_name(app, apps)):
+        context.output.print_to_stderr(f"warning: {app} is a new name, so application {closest} is unchanged")
+
+
+async def _is_directory_variable(context: Context, name: str) -> bool:
+    """Return whether a name is a variable of the directory's application, and can't be an application."""
+    if not await _is_known_app(context, name):
+        with suppress(FailedPrecondition):
+            app = await find_directory_app(context)
+            return bool(app) and name in (await fetch_variables(context.client, app)).environment
+    return False
 
 
 def _add_set_arguments(parser: CommandParser) -> None:
-    _add_app_argument(parser)
+    add_app_argument(parser)
     parser.add_argument(
         "variables", nargs="*", metavar="NAME=VALUE", help="variable to set; without =VALUE, use the local value"
     )
@@ -53,8 +84,12 @@ def _add_set_arguments(parser: CommandParser) -> None:
 
 
 async def _set_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    if "=" in flags.app:
-        raise UsageError("the application's name is required", "use `swarmctl env set APP NAME=VALUE`")
+    entries, positional = list(flags.variables), None
+    if flags.app is None and entries and "=" not in entries[0]:
+        is_variable = entries[0] in os.environ and not await _is_known_app(context, entries[0])
+        if is_variable and (entries[1:] or flags.env_file):
+            raise UsageError(f"{entries[0]} can be a variable or a new application", "specify the application")
+        positional = None if is_variable else entries.pop(0)
     reading = ErrorCollector()
     changes: dict[str, str] = {}
     for path in flags.env_file:
@@ -63,7 +98,7 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
         changes |= values
     reading.raise_if_errors()
     given: dict[str, str] = {}
-    for index, entry in enumerate(flags.variables):
+    for index, entry in enumerate(entries):
         name, equals, value = entry.partition("=")
         if not equals and name not in os.environ:
             # A later argument can be the rest of the preceding value.
@@ -75,42 +110,47 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
             raise InvalidArgument.at(name, "is given twice with different values", hint="remove one of them")
     if not changes and not given:
         raise UsageError("no variables to set", "use `swarmctl env set APP NAME=VALUE`, or --env-file FILE")
-    return await _apply_changes(context, flags, changes | given)
+    return await _apply_changes(context, flags, await _select_app(context, flags, positional), changes | given)
 
 
 def _add_unset_arguments(parser: CommandParser) -> None:
-    _add_app_argument(parser)
+    add_app_argument(parser)
     parser.add_argument("names", nargs="+", metavar="NAME", help="variable to remove")
     add_deploy_wait_flags(parser, is_app=True)
 
 
 async def _unset_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    return await _apply_changes(context, flags, dict.fromkeys(flags.names))
+    names, positional = list(flags.names), None
+    if flags.app is None and not names[1:] and await _is_known_app(context, names[0]):
+        raise UsageError("missing: NAME", "use `swarmctl env unset APP NAME`")
+    if flags.app is None and names[1:] and not await _is_directory_variable(context, names[0]):
+        positional = names.pop(0)
+    return await _apply_changes(context, flags, await _select_app(context, flags, positional), dict.fromkeys(names))
 
 
-async def _apply_changes(context: Context, flags: argparse.Namespace, changes: Changes) -> CommandExitCode:
-    _check_app_argument(flags.app)
-    deployment = create_deployment(context, flags, DeployOptions(name=flags.app), is_app=True)
-    if not await environment.change_variables(deployment, flags.app, changes):
+async def _apply_changes(context: Context, flags: argparse.Namespace, app: str, changes: Changes) -> CommandExitCode:
+    await _warn_about_typo(context, app)
+    deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
+    if not await environment.change_variables(deployment, app, changes):
         return CommandExitCode.OK
-    return await deployment.report(flags.app, context.output.print_to_stderr)
+    return await deployment.report(app, context.output.print_to_stderr)
 
 
 def _add_list_arguments(parser: CommandParser) -> None:
-    _add_app_argument(parser)
+    add_app_argument(parser, positional=True)
     add_json_flag(parser)
 
 
 async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
-    _check_app_argument(flags.app)
+    app = await _select_app(context, flags, get_named_app(flags))
     variables, services = (
-        await fetch_variables(context.client, flags.app),
-        await list_stack_services(context, flags.app),
+        await fetch_variables(context.client, app),
+        await list_stack_services(context, app),
     )
     values, processes = variables.environment, [each for each in services if is_app_process(each.spec)]
     attached = list(_describe_attachments(variables, services))
     if not values and not processes and not attached:
-        raise NotFound(f"application {flags.app!r} is not deployed and has no variables")
+        raise NotFound(f"application {app!r} is not deployed and has no variables")
     if flags.json:
         context.output.print_line(to_json(values))
     else:
@@ -123,6 +163,23 @@ async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
     ):
         names = ", ".join(each.name for each in outdated)
         context.output.print_to_stderr(f"warning: these processes have other variables until the next deploy: {names}")
+
+
+def _add_get_arguments(parser: CommandParser) -> None:
+    add_app_argument(parser, positional=True)
+    parser.add_argument("name", metavar="NAME", help="variable to print")
+
+
+async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
+    app = await _select_app(context, flags, get_named_app(flags))
+    if await context.get_role() is UserRole.VIEWER:
+        raise PermissionDenied("viewers cannot read the values of variables")
+    if (value := (await fetch_variables(context.client, app)).environment.get(flags.name)) is None:
+        await fetch_app_processes(context, app)
+        error = NotFound(f"{format_variable_name(flags.name)} was not set with `swarmctl env set {app}`")
+        error.add_note(f"for the variables of databases and the stack file, run `swarmctl run {app} -- printenv`")
+        raise error
+    context.output.print_line(value if context.output.out.isatty() else SafeText(value))
 
 
 def _describe_attachments(variables: AppVariables, services: Sequence[Service]) -> Iterator[str]:
@@ -148,14 +205,17 @@ COMMANDS = (
         summary="set variables for all processes of an application, and update them",
         arguments=_add_set_arguments,
         run=_set_variables,
+        usage="[APP] [NAME=VALUE…]",
     ),
     Command(
         name="unset",
         summary="remove variables from all processes of an application, and update them",
         arguments=_add_unset_arguments,
         run=_unset_variables,
+        usage="[APP] NAME…",
         aliases=("rm",),
     ),
+    Command(name="get", summary="print the value of a variable", arguments=_add_get_arguments, run=_print_variable),
     Command(
         name="ls",
         summary="list the variables that were set for an application",

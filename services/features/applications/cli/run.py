@@ -4,18 +4,32 @@ from __future__ import annotations
 
 import argparse
 import sys
+from typing import Final
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 from swarmbus.cli.subcommands.exec import add_command_flags, get_command_exit_code, parse_command_env
+from swarmbus.features.applications.cli.app_argument import (
+    add_app_argument,
+    get_named_app,
+    require_directory_app,
+)
+from swarmbus.features.applications.workflows.app_lookup import find_directory_app, list_processes_by_app
 from swarmbus.features.applications.workflows.one_off import open_one_off_command
+from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.operations.stacks import list_stack_services
+from swarmbus.spec.suggestions import find_closest_name
+
+_TYPO_SIMILARITY: Final = 0.75
+"""Two swapped letters out of four are a typo, but ``sh`` isn't one for ``shop``."""
+_SEPARATOR_HINT: Final = "put -- before the command: `swarmctl run --app APP -- COMMAND`"
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("app", metavar="APP", help="name of the application")
+    add_app_argument(parser, positional=True)
     parser.add_argument(
         "--process", metavar="NAME", help="copy the settings of this process or service of the stack (default: web)"
     )
@@ -28,14 +42,57 @@ def _add_arguments(parser: CommandParser) -> None:
     add_command_flags(parser)
 
 
+async def _split_app_and_command(context: Context, flags: argparse.Namespace) -> tuple[str, list[str]]:
+    """Return the application, and the command's arguments before any ``--``. A stack's name is never a command."""
+    arguments: list[str] = flags.words
+    if flags.app is not None and flags.app_name not in {None, flags.app}:
+        raise UsageError(f"{flags.app_name!r} precedes --app", _SEPARATOR_HINT)
+    if (named := get_named_app(flags)) is not None:
+        if not await _is_stack(context, named):
+            raise await _build_unknown_app_error(context, named)
+        return named, arguments
+    if not arguments:
+        return await require_directory_app(context), []
+    first, *rest = arguments
+    if await _is_stack(context, first):
+        if rest and rest[0].startswith("-"):
+            parser = CommandParser("swarmctl run", "")
+            _add_arguments(parser)
+            parser.read(rest[:1])  # Rejects the unknown flag.
+        return first, rest
+    apps = await list_processes_by_app(context)
+    is_typo = not first or find_closest_name(first, apps, _TYPO_SIMILARITY)
+    if is_typo or (app := await find_directory_app(context)) not in apps:
+        raise await _build_unknown_app_error(context, first)
+    # Heroku accepts this flag after the command, which would run in the directory's application here.
+    if any(each.partition("=")[0] in {"-a", "--app"} for each in rest):
+        raise UsageError("-a or --app after the command is ambiguous", _SEPARATOR_HINT)
+    return app, arguments
+
+
+async def _is_stack(context: Context, name: str) -> bool:
+    return bool(name and await list_stack_services(context, name))  # An empty label filter matches every stack.
+
+
+async def _build_unknown_app_error(context: Context, name: str) -> NotFound:
+    error = NotFound(f"application {name!r} not found in the cluster")
+    if closest := find_closest_name(name, await list_processes_by_app(context), _TYPO_SIMILARITY):
+        error.add_note(f"did you mean {closest}?")
+    else:
+        error.add_note("`swarmctl app ls` lists the applications; to run an image, use `swarmctl service create`")
+    error.add_note(f"if that is a command, {_SEPARATOR_HINT}")
+    return error
+
+
 async def _run_one_off_command(context: Context, flags: argparse.Namespace) -> int:
-    argv = (*flags.words, *(("--",) if flags.words and flags.dashed is not None else ()), *(flags.dashed or ()))
+    app, arguments = await _split_app_and_command(context, flags)
+    argv = (*arguments, *(("--",) if arguments and flags.dashed is not None else ()), *(flags.dashed or ()))
     if not argv:
-        raise UsageError("a command is required", f"for a shell, use `swarmctl run {flags.app} -- sh`")
+        raise UsageError("a command is required", f"for a shell, use `swarmctl run {app} -- sh`")
     terminal = flags.tty or (not flags.no_tty and sys.stdin.isatty() and sys.stdout.isatty())
     env = parse_command_env(context, flags.env, terminal=terminal)
     command = RunCommand(argv=argv, env=env, dir=flags.workdir, terminal=terminal, input=True)
-    async with open_one_off_command(context, flags.app, command, flags.process or "") as session:
+    async with open_one_off_command(context, app, command, flags.process or "") as session:
         await relay_session(session, with_input=True, terminal=terminal)
         return get_command_exit_code(context, session)
 
@@ -47,6 +104,6 @@ COMMANDS = (
         arguments=_add_arguments,
         run=_run_one_off_command,
         tail=TrailingArgumentsMode.ARGUMENTS,
-        usage="APP [--] COMMAND [ARGUMENT…]",
+        usage="[APP] [--] COMMAND [ARGUMENT…]",
     ),
 )

@@ -62,7 +62,7 @@ async def fetch_app_processes(context: Context, app: str) -> list[Service]:
     raise error
 
 
-async def find_directory_app(context: Context, directory: Path) -> str:
+async def find_directory_app(context: Context, directory: Path = Path()) -> str:
     """Return the name of the application that a directory belongs to, or an empty string outside any project.
 
     If the project isn't deployed, this is the name that it would get. Raises FailedPrecondition if that name belongs to

@@ -85,7 +85,7 @@ def choose_source_service(app: str, services: Sequence[Service], process: str) -
     """Return the service that a one-off task is copied from: the named one, or else preferably the web process."""
     if not services:
         missing = NotFound(f"application {app!r} not found in the cluster")
-        missing.add_note("`swarmctl stack ls` lists the applications; to run an image, use `swarmctl service create`")
+        missing.add_note("`swarmctl app ls` lists the applications; to run an image, use `swarmctl service create`")
         raise missing
     if process:
         candidates = [each for each in services if each.name in {process, f"{app}_{process}"}]

@@ -12,11 +12,12 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting import waiting
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
-from swarmbus.cli.formatting.progress import TerminalDisplay, create_progress_display
+from swarmbus.cli.formatting.progress import create_progress_display
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.connection import is_isolated_from_host
+from swarmbus.features.releases.cli.brief_progress import BriefDisplay
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
@@ -78,11 +79,9 @@ class _TerminalDeployObserver(FailurePrinter):
         self._output.print_line(service_id)
 
     def make_progress_callback(self, name: str) -> Callable[[Progress], None]:
-        display = create_progress_display(self._output, quiet=self._quiet)
-        # Print the service's name first, because the terminal progress display doesn't show it.
-        if self._is_app and isinstance(display, TerminalDisplay):
-            self._output.print_to_stderr(f"{name}:")
-        return display.show
+        if self._is_app and not self._quiet:
+            return BriefDisplay(self._output).show
+        return create_progress_display(self._output, quiet=self._quiet).show
 
 
 class CommandDeployment(Deployment):

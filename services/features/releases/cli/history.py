@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.listing import show_list
@@ -10,6 +11,7 @@ from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser, add_list_output_flags
 from swarmbus.features.releases.core.changes import list_changes
+from swarmbus.features.releases.core.commits import format_commit
 from swarmbus.features.releases.records import Release
 from swarmbus.features.releases.workflows.planning.change_text import describe_change, summarize_changes
 from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
@@ -43,22 +45,36 @@ async def show_stack_history(context: Context, flags: argparse.Namespace) -> Non
     if flags.release is not None:
         await _show_release(context, flags)
         return
-    nodes = await context.fetch_node_names()
-    for_script = bool(flags.format) or not context.output.out.isatty()
+    await print_releases(context, flags, releases, is_detailed=not flags.format and context.output.out.isatty())
+
+
+async def print_releases(
+    context: Context, flags: argparse.Namespace, releases: Sequence[Release], *, is_detailed: bool
+) -> None:
+    """Print a list of releases. Without ``is_detailed``, the table has only the columns that scripts rely on."""
+    nodes, for_script = await context.fetch_node_names(), not is_detailed
     rows: list[tuple[str, ...]] = [
         (
             str(each.number),
             format_timestamp(each.started_at),
             format_actor(each.by, nodes, each.account, for_script=for_script),
-            each.source,
+            _format_source(each) if is_detailed else each.source,
             _format_outcome(each),
         )
         for each in releases
     ]
     if not for_script:
-        summaries = (summarize_changes(each, flags.stack, is_whole=flags.no_trunc) for each in list_changes(releases))
+        summaries = (
+            summarize_changes(each, releases[0].stack, is_whole=flags.no_trunc) for each in list_changes(releases)
+        )
         rows = [(*row, summary) for row, summary in zip(rows, summaries, strict=True)]
     show_list(context, flags, releases, HEADER if for_script else (*HEADER, "CHANGES"), rows)
+
+
+def _format_source(release: Release) -> str:
+    if release.is_partial or not release.commit_message:
+        return release.source
+    return f"{release.source}: {release.commit_message}"
 
 
 def _format_outcome(release: Release) -> str:
@@ -80,6 +96,8 @@ async def _show_release(context: Context, flags: argparse.Namespace) -> None:
     describe_image = format_image if context.output.should_shorten(context.output.out) else str
     lines += [f"  {name}: {describe_image(image) or 'no image'}" for name, image in release.images.items()]
     if not for_script:
+        if release.commit:
+            lines += [f"commit {format_commit(release.commit, release.commit_message, is_dirty=release.is_dirty)}"]
         lines += [f"{name} includes {text}" for name, text in release.runtimes.items()]
         lines += [f"changed {describe_change(each, release.stack)}" for each in release.changes or ()]
     lines += [line for error in reply.errors for line in (error.message, *error.notes)]

@@ -474,7 +474,9 @@ async def _remove_services(context: Context, services: Sequence[Service]) -> Com
     async def remove_service(service: Service) -> None:
         context.output.print_to_stderr(f"removing service {service.name}")
         with suppress(NotFound):  # A release may have removed the service.
-            context.output.print_line((await context.client.services.remove(service.id)).id)
+            await context.client.services.remove(service.id)
+            if not context.output.out.isatty():
+                context.output.print_line(service.id)
 
     return await context.run_for_each(services, remove_service)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmbus.features.releases.cli.deploy_command import FailurePrinter, create_deployment, show_plan
+from swarmbus.features.releases.cli.history import print_releases
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags, add_source_deploy_flags
 
 __all__ = [
@@ -10,5 +11,6 @@ __all__ = [
     "add_deploy_wait_flags",
     "add_source_deploy_flags",
     "create_deployment",
+    "print_releases",
     "show_plan",
 ]

@@ -309,8 +309,6 @@ class ReleaseMachine:
     def _report_step(self, step: ReleaseStep) -> None:
         if not self._plan.is_app or (step.spec is None and not self._plan.quiet):
             self._note(f"{PROGRESS_VERBS[step.verb]} service {step.name}")
-        elif self._plan.previous_variables is not None and step.verb is PlanAction.UPDATE:
-            self._note(f"updating {step.name}")
 
     def _finish_applying(self, left: Sequence[ReleaseStep]) -> Request | Phase:
         if not left and self._plan.backups and not (self._status.has_backups or self._stopped):

@@ -27,6 +27,7 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
+from swarmbus.features.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
     UnsavedFiles,
@@ -88,7 +89,7 @@ class SourceDeploySettings(NamedTuple):
     source: str
     """The origin and version of the source code, for the release history."""
     describe: Callable[[Programs], Sequence[str]]
-    """Returns the summary lines that are shown before the plan's changes and the upload. It may block."""
+    """Returns the summary and the advice that precede the plan's changes, unless the last deployment had them too."""
     hint_scope: HintScope = HintScope()
     commit: str = ""
     commit_message: str = ""
@@ -194,6 +195,7 @@ class Deployment:
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             runtimes=self._report_runtimes(file, programs, is_app=app is not None),
+            notices=tuple(map(hash_notice, app.describe(programs))) if app else (),
             commit=app.commit if app else "",
             commit_message=app.commit_message if app else "",
             is_dirty=app is not None and app.is_dirty,
@@ -238,7 +240,10 @@ class Deployment:
         changes = format_plan_changes(
             plan, has_unbuilt_images=any(each.folder is None for each in file.builds.values())
         )
-        for line in (*await asyncio.to_thread(app.describe, programs), *changes):
+        warnings, notices = (x for each in programs.values() for x in each.warnings), app.describe(programs)
+        if not self.options.updates_runtimes:
+            notices = await select_new_notices(self.context, file.name, notices)
+        for line in (*(f"warning: {each}" for each in warnings), *notices, *changes):
             self.context.output.print_to_stderr(line)
 
     def _report_runtimes(self, file: StackFile, programs: Programs, *, is_app: bool) -> dict[str, str]:

@@ -43,6 +43,10 @@ class ImageArchive(Protocol):
     def __exit__(self, kind: object, error: object, trace: object) -> None: ...
 
 
+REPORTED_UPLOAD_BYTES = 1_000_000
+"""A smaller upload is too quick to report."""
+
+
 class PackagedApp(NamedTuple):
     """An application that is packaged and ready to upload."""
 
@@ -61,6 +65,8 @@ class PackagedApp(NamedTuple):
     """The stack whose part of the image store receives the application, or empty for the cluster's own store."""
     runtimes: str = ""
     """The runtimes in the image, with their versions."""
+    advice: Sequence[str] = ()
+    """The warnings that later deployments don't repeat."""
 
 
 Programs = Mapping[ImageBuildOptions, PackagedApp]
@@ -160,7 +166,8 @@ async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple
         sizes = read_layer_sizes(archive)
 
     def report_upload_size(held: Container[str] | None) -> None:
-        if held is not None or not packed.is_deployed:
+        missing = sum(size for layer, size in sizes.items() if held is None or layer not in held)
+        if missing >= REPORTED_UPLOAD_BYTES and (held is not None or not packed.is_deployed):
             context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
     port, digest = await push.upload_image(

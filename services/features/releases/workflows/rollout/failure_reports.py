@@ -80,9 +80,13 @@ async def _describe_task_failure(
     if is_rolled_back and progress.desired:
         image = format_short_image(image) if (image := service.spec.task.container.image) else name
         error.add_note(f"{image} is still running, {progress.done} of {progress.desired} tasks")
-    elif progress.stage is not Stage.FAILED and _is_restarted(service, task):
+    elif progress.stage is not Stage.FAILED and _is_restarted(service, task) and not _will_roll_back(plan, name):
         error.add_note(f"without a rollback, the cluster keeps retrying: `swarmctl why {name}` shows the status")
     return error
+
+
+def _will_roll_back(plan: ReleasePlan, name: str) -> bool:
+    return plan.rolls_back and any(step.name == name and step.old is not None for step in plan.steps)
 
 
 async def _find_released_task(context: Context, service: Service, task_id: TaskId, plan: ReleasePlan) -> TaskId:

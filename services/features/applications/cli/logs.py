@@ -1,0 +1,53 @@
+"""Extends ``swarmctl logs`` to applications."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Collection
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import CommandExtension, Run
+from swarmbus.cli.subcommands.service import show_service_logs
+from swarmbus.features.applications.cli.app_argument import add_app_argument, extract_apps
+from swarmbus.kit.errors import DeadlineExceeded, Unavailable
+
+NEW_PROCESS_POLL_S: Final = 2.0
+
+
+async def _select_processes(context: Context, flags: argparse.Namespace) -> Run | None:
+    apps = await extract_apps(context, flags, has_default=not flags.node)
+    flags.refs += (each.id for processes in apps.values() for each in processes)
+    return partial(_follow_apps, apps.keys()) if apps and flags.follow else None
+
+
+async def _follow_apps(apps: Collection[str], context: Context, flags: argparse.Namespace) -> int:
+    """Follow the selected logs, and those of each process that a later release adds."""
+    from swarmbus.features.applications.workflows.app_lookup import list_processes_by_app  # noqa: PLC0415 - slow to import
+
+    known, streams = set(flags.refs), [asyncio.ensure_future(show_service_logs(context, flags))]
+    try:
+        while running := [each for each in streams if not each.done()]:
+            await asyncio.wait(running, timeout=NEW_PROCESS_POLL_S, return_when=asyncio.FIRST_COMPLETED)
+            if any(each.done() and each.exception() for each in streams):
+                break
+            try:
+                current = await list_processes_by_app(context)
+            except (Unavailable, DeadlineExceeded):  # The streams report an outage that lasts.
+                continue
+            for service in (each for app in apps for each in current.get(app, ()) if each.id not in known):
+                known.add(service.id)
+                since = datetime.fromtimestamp(service.meta.created_at, UTC).isoformat(timespec="seconds")
+                own = vars(flags) | {"refs": [service.id], "node": [], "tail": "all", "since": since}
+                streams.append(asyncio.ensure_future(show_service_logs(context, argparse.Namespace(**own))))
+        return max(each.result() for each in streams if each.done())
+    finally:
+        for stream in streams:
+            stream.cancel()
+        await asyncio.gather(*streams, return_exceptions=True)
+
+
+EXTENSION = CommandExtension(arguments=add_app_argument, prepare=_select_processes)
