@@ -16,6 +16,7 @@ NOUNS = {
     "pipelines": "try `swarmctl app promote --to APP`",
     "ps:restart": "try `swarmctl app restart`",
     "ps:scale": "try `swarmctl app scale web=2`",
+    "restart": "try `swarmctl app restart`, or `swarmctl service update --force SERVICE`",
     "releases": "try `swarmctl history APP`, or `swarmctl deploy --rollback`",
     "swarm": "use `swarmctl cluster` for settings and join tokens, and `supervisor up` to create or join a cluster",
     "container": "containers run as tasks: try `swarmctl task` or `swarmctl service ps`",

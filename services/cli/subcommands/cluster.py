@@ -277,7 +277,8 @@ async def _update_cluster(context: Context, flags: argparse.Namespace) -> None:
     if flags.rotate_unlock_key:
         cluster = await context.client.clusters.rotate_unlock_key(flags.name)
         new_secrets.append(await context.client.clusters.unlock_key())
-    for line in [to_json(cluster)] if flags.json else new_secrets or [cluster.id]:
+    result = "cluster updated" if context.output.out.isatty() else cluster.id
+    for line in [to_json(cluster)] if flags.json else new_secrets or [result]:
         context.output.print_line(line)
 
 

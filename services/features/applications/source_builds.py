@@ -25,7 +25,6 @@ from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.syntax import image_names
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context
@@ -98,13 +97,12 @@ async def _package_directory(
     warnings = [warning for each in toolchains for warning in each.warnings]
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
-    is_deployed = any(image_names.split_image(each.task.container.image)[1] == tag for each in existing)
     # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
     # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
     stack = app if all(is_confined(each.task) for each in owners) else ""
     runtimes = ", ".join(each.version for each in toolchains if each.version)
     summaries, advice = [each.summary for each in toolchains], [x for each in toolchains for x in each.advice]
-    return PackagedApp(program, tag, summaries, warnings, is_deployed, stack, runtimes, advice)
+    return PackagedApp(program, tag, summaries, warnings, stack, runtimes, advice)
 
 
 def _build_image(

@@ -52,7 +52,6 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     done = deploy(first, directory)
     assert done.returncode == 0, done.stderr
     assert "my-shop: 2 native services from Procfile\n  + create service my-shop_release\n" in done.stderr
-    assert ": 1 new layer\n" in done.stderr
     assert re.fullmatch(
         r"my-shop:[\d-]+ is running. It is available at http://\S+, and on the same port of every node\n", done.stdout
     )
@@ -154,7 +153,7 @@ def test_interrupted_deploy_reports_that_cluster_continues_release(
         assert deploying.stderr is not None
         stderr_lines = iter(deploying.stderr.readline, "")
         assert "shop: 2 native services from Procfile\n" in list(
-            takewhile(lambda line: "job progress" not in line, stderr_lines)
+            takewhile(lambda line: "running shop_release" not in line, stderr_lines)
         )
         deploying.send_signal(signal.SIGINT)
         last_line = list(stderr_lines)[-1]

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config, update_secret_or_config
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.bus.api import Context
@@ -116,7 +117,9 @@ class Payloads:
 
     def _list_configs(self, context: Context, request: control.ListRequest) -> secrets_configs.ConfigList:
         found = sorted(self._server.state.configs.values(), key=lambda each: each.spec.annotations.name)
-        return secrets_configs.ConfigList(configs=tuple(found))
+        return secrets_configs.ConfigList(
+            configs=tuple(each for each in found if matches_filters(each, request.filters))
+        )
 
     def _get_config(self, context: Context, request: control.GetRequest) -> secrets_configs.ConfigReply:
         return secrets_configs.ConfigReply(config=self._config(request.ref))

@@ -87,6 +87,8 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     version: str = ""
     """The runtime that the image contains, such as ``Python 3.12.4``. Empty if only the build uses one."""
     warnings: tuple[str, ...] = ()
+    advice: tuple[str, ...] = ()
+    """The warnings that later deployments don't repeat."""
     runtimes: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     """Directories to ship alongside the application's files, by node architecture.
 

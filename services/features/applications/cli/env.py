@@ -86,7 +86,7 @@ def _add_set_arguments(parser: CommandParser) -> None:
 async def _set_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     entries, positional = list(flags.variables), None
     if flags.app is None and entries and "=" not in entries[0]:
-        is_variable = entries[0] in os.environ and not await _is_known_app(context, entries[0])
+        is_variable = entries[0].isupper() and entries[0] in os.environ and not await _is_known_app(context, entries[0])
         if is_variable and (entries[1:] or flags.env_file):
             raise UsageError(f"{entries[0]} can be a variable or a new application", "specify the application")
         positional = None if is_variable else entries.pop(0)

@@ -14,6 +14,7 @@ from swarmbus.cli.framework.command_registry import CommandExtension, Run
 from swarmbus.cli.subcommands.service import show_service_logs
 from swarmbus.features.applications.cli.app_argument import add_app_argument, extract_apps
 from swarmbus.kit.errors import DeadlineExceeded, Unavailable
+from swarmbus.kit.runtime.tasks import TaskOwner
 
 NEW_PROCESS_POLL_S: Final = 2.0
 
@@ -28,8 +29,8 @@ async def _follow_apps(apps: Collection[str], context: Context, flags: argparse.
     """Follow the selected logs, and those of each process that a later release adds."""
     from swarmbus.features.applications.workflows.app_lookup import list_processes_by_app  # noqa: PLC0415 - slow to import
 
-    known, streams = set(flags.refs), [asyncio.ensure_future(show_service_logs(context, flags))]
-    try:
+    async with TaskOwner("application logs") as owner:
+        known, streams = set(flags.refs), [owner.spawn("selected", show_service_logs(context, flags))]
         while running := [each for each in streams if not each.done()]:
             await asyncio.wait(running, timeout=NEW_PROCESS_POLL_S, return_when=asyncio.FIRST_COMPLETED)
             if any(each.done() and each.exception() for each in streams):
@@ -42,12 +43,8 @@ async def _follow_apps(apps: Collection[str], context: Context, flags: argparse.
                 known.add(service.id)
                 since = datetime.fromtimestamp(service.meta.created_at, UTC).isoformat(timespec="seconds")
                 own = vars(flags) | {"refs": [service.id], "node": [], "tail": "all", "since": since}
-                streams.append(asyncio.ensure_future(show_service_logs(context, argparse.Namespace(**own))))
+                streams.append(owner.spawn(service.name, show_service_logs(context, argparse.Namespace(**own))))
         return max(each.result() for each in streams if each.done())
-    finally:
-        for stream in streams:
-            stream.cancel()
-        await asyncio.gather(*streams, return_exceptions=True)
 
 
 EXTENSION = CommandExtension(arguments=add_app_argument, prepare=_select_processes)

@@ -34,8 +34,8 @@ from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.apply import list_deferring_services
 from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
+    ServiceStep,
     TaskImpact,
-    plan_services,
     resolve_service_references,
 )
 from swarmbus.kit.convergence.tracker import Convergence
@@ -137,10 +137,8 @@ class DryRun:
         self._create_provided_objects(file)
         for step in plan.payloads:
             self._apply_resource_step(file, step, list_deferring_services(plan))
-        existing = self._get_stack_services(plan.stack)
-        steps = plan_services(self._build_service_specs(file), existing, prune=True, by_default=file.by_default)
-        order = {step.name: index for index, step in enumerate(plan.steps)}
-        for service in sorted((each for each in steps if each.name in order), key=lambda each: order[each.name]):
+        # Only the plan's specs have an application's variables and settings, which the stack file lacks.
+        for service in map(self._with_simulated_ids, plan.steps):
             if service.spec is None:
                 assert service.service_id is not None, "a removed service has an ID"
                 self._commit_and_settle(
@@ -151,7 +149,7 @@ class DryRun:
                 self._commit_and_settle(
                     create_service(self._swarm.state, request, ServiceId(self._new_id()), self._swarm.now)
                 )
-            elif service.spec != service.old:
+            elif service.spec != self._swarm.state.services[service.service_id].spec:
                 self._update_service(service.service_id, service.spec, service.service_id in earlier_canaries)
         self._simulate_until_converged(plan.stack)
         payloads = tuple(self._remove_if_unused(step) if step.verb == "remove" else step for step in plan.payloads)
@@ -357,12 +355,14 @@ class DryRun:
     def _get_stack_services(self, stack: str) -> tuple[Service, ...]:
         return tuple(each for each in self._services if each.spec.annotations.labels.get(STACK_LABEL) == stack)
 
-    def _build_service_specs(self, file: StackFile) -> tuple[ServiceSpec, ...]:
+    def _with_simulated_ids(self, step: ServiceStep) -> ServiceStep:
+        if step.spec is None:
+            return step
         state = self._swarm.state
         payloads = {("secret", s.name): s.id for s in state.secrets.values() if not s.superseded_by}
         configs = {("config", c.name): c.id for c in state.configs.values() if not c.superseded_by}
         networks = {network.name: network for network in state.networks.values()}
-        return resolve_service_references(file.services, {**payloads, **configs}, networks)
+        return replace(step, spec=resolve_service_references([step.spec], {**payloads, **configs}, networks)[0])
 
     @staticmethod
     def _is_update_idle(service: Service) -> bool:

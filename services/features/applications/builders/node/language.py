@@ -235,7 +235,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     install, build, finish = (
         ((), (), ()) if is_prebuilt else _list_commands(request, project, manager, node.version, prunes=keeps_modules)
     )
-    warnings += [_PREBUILT_WARNING] if is_prebuilt else _collect_lock_warnings(request, package, manager)
+    warnings += [_PREBUILT_WARNING] if is_prebuilt else []
     source = " from conda-forge" if node.is_from_conda else ""
     source += f" with packages from {manager.lock}" if install and manager.lock else ""
     adapters = {each.sveltekit_adapter for each in project.packages.values()}
@@ -255,6 +255,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         summary=f"{'' if runtimes else 'built by '}Node.js {format_version(node.version)}{source}",
         version=f"Node.js {format_version(node.version)}" if runtimes else "",
         warnings=tuple(warnings),
+        advice=() if is_prebuilt else tuple(_collect_lock_warnings(request, package, manager)),
         runtimes={name: [path, *install_tools(name)] for name, path in runtimes.items()},
         task_env={**_ENV, **manager.env, **task_env} if runs_node else {},
         task_path=tuple(posixpath.join(path, "node_modules/.bin") for path in (*reversed(project.used), "")),

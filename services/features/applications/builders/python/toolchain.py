@@ -137,7 +137,8 @@ def _build_with_extras(
             local = builder.build(plan)
         target = next(iter(plans.values())).target
         warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
-        warnings += tuple(_warn_about_unpinned_packages(resolver, target))
+        warnings += tuple(_warn_about_package_versions(resolver))
+        advice = () if resolver.date else tuple(_warn_about_unpinned_packages(resolver, target))
     tokens = list_command_tokens(request.directory, request.start_commands)
     warnings += tuple(warn_about_debug_mode(request.directory, tokens))
     warnings += tuple(warn_about_static_files(request, packages))
@@ -154,6 +155,7 @@ def _build_with_extras(
         version="" if is_site else version,
         summary=f"{f'{count} from {source}, ' if source else ''}{version}{origin}{platforms} ({choice.reason})",
         warnings=tuple(dict.fromkeys(warnings)),
+        advice=advice,
         runtimes={} if is_site else {architecture: (tree,) for architecture, tree in trees.items()},
         task_env=env,
         build_env=env,
@@ -202,17 +204,20 @@ def _find_hook(request: BuildRequest, name: str) -> Iterator[BuildCommand]:
         yield BuildCommand(f"chmod +x {path} && {path}", label=path)
 
 
-def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
+def _warn_about_package_versions(resolver: Resolver) -> Iterator[str]:
     if resolver.file is not None and resolver.has_updated_lock:
         yield _describe_unfrozen_lock(resolver.file)
-    name, risk = resolver.file.name if resolver.file else "", "a later deployment may get different versions"
     if resolver.date is not None:
         yield (
             f"the packages are from {resolver.date}, so they lack later security fixes\n"
             f"  hint: once the application supports newer ones, "
             + format_env_hint(PYTHON_PACKAGES_DATE, subcommand="unset", has_failed=False)
         )
-    elif name == PYPROJECT:
+
+
+def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
+    name, risk = resolver.file.name if resolver.file else "", "a later deployment may get different versions"
+    if name == PYPROJECT:
         yield f"{name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
     elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
         listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")

@@ -59,8 +59,6 @@ class PackagedApp(NamedTuple):
     summaries: Sequence[str]
     """What each of the application's languages added to the image."""
     warnings: Sequence[str]
-    is_deployed: bool
-    """Whether any service already runs this version."""
     stack: str = ""
     """The stack whose part of the image store receives the application, or empty for the cluster's own store."""
     runtimes: str = ""
@@ -166,8 +164,8 @@ async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple
         sizes = read_layer_sizes(archive)
 
     def report_upload_size(held: Container[str] | None) -> None:
-        missing = sum(size for layer, size in sizes.items() if held is None or layer not in held)
-        if missing >= REPORTED_UPLOAD_BYTES and (held is not None or not packed.is_deployed):
+        missing = sum(size for layer, size in sizes.items() if held is not None and layer not in held)
+        if missing >= REPORTED_UPLOAD_BYTES:
             context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
     port, digest = await push.upload_image(
