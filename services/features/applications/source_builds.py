@@ -6,6 +6,7 @@ import asyncio
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from threading import Event
+from typing import Any
 
 from swarmbus.features.applications.builders import packaging, sensitive_files, source_files
 from swarmbus.features.applications.builders.app_image import PackedApplication, detect_binary_platforms
@@ -89,9 +90,10 @@ async def _package_directory(
     canceled = Event()
     try:
         with hints_for_app(app, scope.format_deploy_command(app) if scope else ""):
-            program, toolchains = await asyncio.to_thread(
-                _build_image, build, env, owners, nodes, context.clock, report, canceled
+            request = await asyncio.to_thread(
+                create_build_request, build, env, owners, nodes, context.clock, report, canceled
             )
+            program, toolchains = await asyncio.to_thread(_build_image, request, owners, nodes)
     finally:
         canceled.set()
     warnings = [warning for each in toolchains for warning in each.warnings]
@@ -105,15 +107,15 @@ async def _package_directory(
     return PackagedApp(program, tag, summaries, warnings, stack, runtimes, advice)
 
 
-def _build_image(
+def create_build_request(
     build: ImageBuildOptions,
     env: Mapping[str, str],
     owners: Sequence[ServiceSpec],
     nodes: Sequence[Node],
     clock: Clock,
-    report: Callable[[str], None],
+    report: Callable[[str], Any],
     canceled: Event,
-) -> tuple[PackedApplication, Sequence[Toolchain]]:
+) -> BuildRequest:
     folder = build.folder
     assert folder is not None, "the caller selects the builds of native processes"
     commands = [(*each.task.container.command, *each.task.container.args) for each in owners]
@@ -128,7 +130,7 @@ def _build_image(
         lines, command = [prefix + each for each in lines], command and prefix + command
         include = tuple(f"{member}/{each}" for each in include)
     files = source_files.list_application_files(folder, include)
-    request = BuildRequest(
+    return BuildRequest(
         directory=folder,
         files=files,
         build_only_files=source_files.list_build_only_files(folder, include),
@@ -142,11 +144,16 @@ def _build_image(
         canceled=canceled,
         updates_runtimes=build.updates_runtimes,
     )
+
+
+def _build_image(
+    request: BuildRequest, owners: Sequence[ServiceSpec], nodes: Sequence[Node]
+) -> tuple[PackedApplication, Sequence[Toolchain]]:
     toolchains = packaging.prepare_toolchains(request)
     runtimes = [path for each in toolchains for paths in each.runtimes.values() for path in paths]
     check_node_releases(nodes, owners, runtimes)
     built, built_files = packaging.build_app_files(request, toolchains)
-    check_command_executables(folder, frozenset(built_files), nodes, owners, built)
+    check_command_executables(request.directory, frozenset(built_files), nodes, owners, built)
     packaging.check_app_binaries(request, built, built_files, toolchains)
     return packaging.pack_app_files(built, built_files, toolchains), toolchains
 

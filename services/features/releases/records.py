@@ -94,7 +94,7 @@ class HintScope(Value, frozen=True, kw_only=True):
     has_default_name: bool = False
     """Whether ``swarmctl deploy`` finds the application's name without ``--name``."""
     has_package_hint: bool = False
-    """Whether the command itself suggests older packages, which includes an older runtime."""
+    """Unused. Clients of version 0.4.0 send it."""
     has_planned_setup: bool = False
     """Whether the command has checked what a setup would do, so that it suggests one itself if that helps."""
     keeps_replicas: bool = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -45,7 +44,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlS
     served = ServedSocket(tmp_path / "control.sock")
     monkeypatch.setenv("SWARM_SOCKET", served.path)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(variables=VARIABLES))
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_, **__: AppNeeds(variables=VARIABLES))
     (tmp_path / "stack.yaml").write_text(STACK)
     yield served.server
     served.close()
@@ -220,53 +219,25 @@ def test_changed_variable_warns_when_application_falls_back_to_sqlite(
 
 
 @pytest.mark.usefixtures("server")
-def test_failure_of_old_application_ends_with_date_of_its_packages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
-    (tmp_path / "stack.yaml").unlink()
-    (tmp_path / "Procfile").write_text("web: gunicorn app:app\n")
-    (tmp_path / "requirements.txt").write_text("flask\n")
-    monkeypatch.setenv("GIT_COMMITTER_DATE", "2021-03-04T23:00:00-05:00")
-    for args in ("init", "add Procfile", "-c user.name=a -c user.email=a@example.org commit -m a"):
-        subprocess.run(("git", *args.split()), check=True, capture_output=True)
-    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds())
-    monkeypatch.setattr(Deployment, "run", Mock(side_effect=FailedPrecondition("ImportError: url_quote")))
-    assert deploy() != 0
-    command = "swarmctl env set shop PYTHON_PACKAGES_DATE=2021-03-05 && swarmctl deploy --name shop\n"
-    assert capsys.readouterr().err.endswith(command)
-    assert main(["env", "set", "shop", "PYTHON_PACKAGES_DATE=2021-03-05"]) == 0
-    capsys.readouterr()
-    assert deploy() != 0
-    assert "PYTHON_PACKAGES_DATE" not in capsys.readouterr().err
-
-
-@pytest.mark.usefixtures("server")
 def test_missing_packages_lead_to_command_that_adds_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     (tmp_path / "stack.yaml").unlink()
     (tmp_path / "Procfile").unlink(missing_ok=True)
     (tmp_path / "app.py").write_text("import flask\napp = flask.Flask(__name__)\n")
-    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds())
+    monkeypatch.setattr(app_setup, "detect_needs", lambda *_, **__: AppNeeds())
     monkeypatch.setattr(Deployment, "run", Mock(side_effect=FailedPrecondition("No module named 'yaml'")))
     assert deploy() == 2
-    assert "env set shop PYTHON_PACKAGE_CHANGES=flask && swarmctl deploy --name shop`" in capsys.readouterr().err
+    assert "create requirements.txt" in capsys.readouterr().err
     assert main(["env", "set", "shop", "PYTHON_PACKAGE_CHANGES=flask"]) == 0
     assert deploy() == 1
     assert capsys.readouterr().err.endswith("PYTHON_PACKAGE_CHANGES='flask pyyaml' && swarmctl deploy --name shop\n")
 
 
-@pytest.mark.usefixtures("server")
-def test_deploy_repeats_vulnerability_at_its_end(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
-    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(vulnerabilities=("the key is public",)))
-    assert deploy("--setup") == 0
-    printed = capsys.readouterr().err
-    assert printed.endswith("warning: the key is public\n")
-    assert printed.count("the key is public") == 2
-
-
 def test_dry_run_has_steps_of_setup(server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
-    monkeypatch.setattr(app_setup, "detect_needs", lambda *_: AppNeeds(variables=VARIABLES, databases=(POSTGRES,)))
+    monkeypatch.setattr(
+        app_setup, "detect_needs", lambda *_, **__: AppNeeds(variables=VARIABLES, databases=(POSTGRES,))
+    )
     assert main(["deploy", "--name", "shop", "--dry-run", "--setup"]) == 0
     printed = capsys.readouterr().out
     for step in "database shop_db", "attachment shop_db", "variable KEY":

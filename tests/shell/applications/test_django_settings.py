@@ -10,15 +10,21 @@ import sys
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.python.django_hook import build_django_hook
+from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice, judge_debug_page
 from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.features.applications.core.setup.model import AppState
+from swarmbus.features.applications.core.setup.planner import plan_setup
+from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.workflows.checks.settings_check import build_probe_command, parse_probe_output
+from swarmbus.features.applications.workflows.source import django_settings
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.objects import Service
@@ -249,34 +255,6 @@ def test_https_redirect_has_command_that_turns_it_off(check: Check) -> None:
     assert "OVERRIDE_SETTINGS" not in check(settings).warnings[0]
 
 
-@pytest.mark.parametrize("package", [{}, {"notes/migrations/__init__.py": ""}])
-@pytest.mark.parametrize("user", ["auth.User", "notes.Member"])
-def test_models_without_migrations_get_tables(
-    tmp_path: Path, packages: Path, package: dict[str, str], user: str
-) -> None:
-    files = {
-        "manage.py": "import os, django.core.management as m\n"
-        "os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop')\nm.execute_from_command_line()",
-        "shop.py": f"SECRET_KEY = 'x'\nAUTH_USER_MODEL = '{user}'\n"
-        "INSTALLED_APPS = ['django.contrib.auth', 'django.contrib.contenttypes', 'notes']\n"
-        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}",
-        "notes/__init__.py": "",
-        "notes/models.py": "from django.db import models\nfrom django.contrib.auth.models import AbstractUser\n"
-        f"class Note(models.Model):\n  owner = models.ForeignKey('{user}', models.CASCADE)\n"
-        + ("class Member(AbstractUser): pass" if "Member" in user else ""),
-    }
-    write_files(tmp_path, files | package)
-    command = detect_needs(tmp_path, {"web": "python manage.py runserver"}, {}).migration.command
-    add = "from notes.models import *; Note.objects.create(owner=Note.owner.field.related_model.objects.create())"
-    count = "from notes.models import *; print(Note.objects.count())"
-    line = f"{command} && python manage.py shell -c '{add}' && {command} && python manage.py shell -c '{count}'"
-    assert run_python(tmp_path, packages, line).endswith("\n1")
-    if package and user == "auth.User":
-        assert "notes.0001_initial... FAKED" in run_python(
-            tmp_path, packages, f"python manage.py makemigrations; {command}"
-        )
-
-
 def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:
     report = check(SAFE + "DEBUG = not os.getenv('PROD')\nALLOWED_HOSTS = os.getenv('HOSTS').split()", HOSTS="hunter2")
     assert report.hints == ("run `swarmctl env set shop PROD=true HOSTS='hunter2 shop.test'`",)
@@ -350,3 +328,70 @@ def test_dangers_have_no_hints_if_setup_fixes_all_of_them(offered: tuple[str, ..
 def test_probe_result_is_rejected_if_it_suggests_a_variable_that_selects_code(name: str) -> None:
     assert parse_probe_output(json.dumps({"kind": "django", "changes": {"PROD": "=1"}}).encode()) is not None
     assert parse_probe_output(json.dumps({"kind": "django", "changes": {name: "=x"}}).encode()) is None
+
+
+MANAGE = "import os, django\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')"
+SQLITE = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db.sqlite3'}}\n"
+POSTGRES = "DATABASES = {'default': dict(ENGINE='django.db.backends.postgresql', %s)}\n"
+CREATE, MIGRATE = "db create shop_db --attach shop", "RELEASE_COMMAND='python manage.py migrate --noinput'"
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_worked", "expected"),
+    [
+        (
+            "import os\nSECRET_KEY = os.environ['SECRET_KEY']\nALLOWED_HOSTS = os.getenv('HOSTS', '').split()\n"
+            "while not os.environ['REGION']: pass\nos.getenv('OPTIONAL')\nopen('written', 'w')",
+            False,
+            [NEW_KEY, "HOSTS=shop.test", "REGION=VALUE"],
+        ),
+        (
+            LITERALS + SQLITE,
+            False,
+            [
+                f"DJANGO_{NEW_KEY}",
+                "DJANGO_ALLOWED_HOSTS=shop.test",
+                "OVERRIDE_SETTINGS=DEBUG,SECRET_KEY,ALLOWED_HOSTS",
+                MIGRATE,
+                "PERSISTENT_PATHS=db.sqlite3",
+            ],
+        ),
+        (
+            f"{SAFE}{SQLITE}if os.getenv('DB_HOST'): "
+            + POSTGRES % "HOST=os.getenv('DB_HOST'), NAME=os.environ['DB_NAME']",
+            False,
+            [CREATE + " --env 'DB_HOST={host}' --env 'DB_NAME={name}'", MIGRATE],
+        ),
+        (SAFE + POSTGRES % "HOST='localhost'", False, [CREATE, "OVERRIDE_SETTINGS=DATABASES", MIGRATE]),
+        (SAFE + POSTGRES % "HOST='localhost'", True, []),
+        (SAFE + POSTGRES % "HOST='db.example.org'", False, []),
+        (SAFE + "INSTALLED_APPS = ['django.contrib.staticfiles']", False, ["ENABLE_WHITENOISE=1"]),
+        ("import os\nos.getenv('UNRELATED')\nimport absent", False, None),
+    ],
+)
+def test_setup_follows_loaded_settings(
+    tmp_path: Path,
+    packages: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    settings: str,
+    has_worked: bool,
+    expected: list[str] | None,
+) -> None:
+    files = {
+        "manage.py": MANAGE,
+        "shop/wsgi.py": WSGI,
+        "shop/settings.py": settings,
+        "requirements.txt": "django\npsycopg",
+    }
+    write_files(tmp_path, files)
+    toolchain = Toolchain(
+        summary="", build_path=(Path(sys.executable).parent,), build_env={"PYTHONPATH": str(packages)}
+    )
+    monkeypatch.setattr(django_settings, "prepare_python", lambda _: toolchain)
+    unused = dict.fromkeys(("cache", "clock", "report", "choose_architectures"), Mock())
+    request = BuildRequest(directory=tmp_path, files=list(files), start_commands=["gunicorn shop.wsgi"], **unused)
+    state = AppState("shop", host="shop.test", url="http://shop.test", has_worked=has_worked)
+    needs = django_settings.load_django_needs(request, detect_needs(tmp_path, {"web": "gunicorn"}), state)
+    items = needs and plan_setup(needs, AppManifest(), state).items
+    assert (needs and [x.remedy.removeprefix("swarmctl ").removeprefix("env set shop ") for x in items]) == expected
+    assert not (tmp_path / "written").exists()

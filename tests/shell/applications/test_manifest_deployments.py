@@ -193,7 +193,7 @@ def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeyp
         raise Conflict(f"built with {sorted(variables)}")
 
     monkeypatch.setattr(planner, "prepare_deployment", prepare_and_set)
-    monkeypatch.setattr(source_builds, "_build_image", report_variables)
+    monkeypatch.setattr(source_builds, "create_build_request", report_variables)
     with pytest.raises(Conflict, match=r"built with \[\]"):
         with_client(lambda client: plan_stack(Context(client, Output()), file, DeployOptions()))
 

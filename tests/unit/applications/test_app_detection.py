@@ -290,18 +290,6 @@ def test_python_framework_without_dependency_file_is_rejected(tmp_path: Path, ot
     assert hint in caught.value.problems[0].hint
 
 
-def test_missing_dependency_file_leads_to_command_with_only_known_packages(tmp_path: Path) -> None:
-    files = {"app.py": f"import os, models, rare\nfrom flask_sqlalchemy import SQLAlchemy\n{FLASK}", "models.py": ""}
-    with pytest.raises(InvalidArgument) as caught:
-        detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
-    assert caught.value.problems[0].hint.split("\n    ")[1:] == [
-        "or, to install those that the code imports, run "
-        "`swarmctl env set APP PYTHON_PACKAGE_CHANGES='flask flask-sqlalchemy'`",
-        "the list lacks the packages that provide rare",
-    ]
-    assert detect_app_definition(tmp_path, NO_DOCKER, has_packages=True).programs
-
-
 @pytest.mark.parametrize("script", ["nodemon", "nodemon --inspect a.js", "nodemon -w src a.js -e js,hbs"])
 def test_start_script_runs_without_nodemon_if_that_is_not_a_dependency(tmp_path: Path, script: str) -> None:
     files = {"package.json": f'{{"main": "a.js", "scripts": {{"start": "{script}"}}}}'}
@@ -315,8 +303,8 @@ def test_application_in_subdirectory_leads_to_command_that_deploys_it(tmp_path: 
 
 
 def test_committed_environment_of_old_virtualenv_is_not_searched(tmp_path: Path) -> None:
-    files = {"app.py": FLASK, "env/Scripts/activate_this.py": "", "env/Scripts/rst2html.py": "import docutils, yaml"}
-    with pytest.raises(InvalidArgument, match="PYTHON_PACKAGE_CHANGES=flask`"):
+    files = {"env/Scripts/activate_this.py": "", "env/Scripts/app.py": FLASK}
+    with pytest.raises(InvalidArgument, match="no supported application"):
         detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
 
 

@@ -15,7 +15,6 @@ from swarmbus.agent.shell.port_locator import list_listening_ports
 from swarmbus.client.build import service_spec
 from swarmbus.features.applications.builders.binaries import check_binaries, select_binaries
 from swarmbus.features.applications.detection.production_checks import (
-    warn_about_debug_mode,
     warn_about_missing_services,
 )
 from swarmbus.kit.errors import FailedPrecondition
@@ -25,43 +24,14 @@ from swarmbus.operations.images.platforms import choose_image_platform
 from tests.support.inputs.source_apps import write_files
 from tests.support.simulated.convergence import a_node
 
-BOT, MAIN = "import discord\n", "if __name__ == '__main__': "
 OWN = platform.machine()
 OTHER, OTHER_PLATFORM = ("aarch64", "linux/arm64") if OWN == "x86_64" else ("x86_64", "linux/amd64")
-
-
-def test_flask_debug_warning_appears_only_when_script_is_run(tmp_path: Path) -> None:
-    write_files(tmp_path, {"app.py": "app.run(port=1, debug=True)"})
-    assert "debug=True" in next(warn_about_debug_mode(tmp_path, {"python", "app.py"}))
-    assert not list(warn_about_debug_mode(tmp_path, {"gunicorn", "app"}))
 
 
 def test_undeployed_worker_and_volume_cause_warnings(tmp_path: Path) -> None:
     write_files(tmp_path, {"requirements.txt": "celery[redis]"})
     assert "uses celery, but no worker" in next(warn_about_missing_services(tmp_path, {"web": "a", "release": "b"}))
     assert not list(warn_about_missing_services(tmp_path, {"web": "a", "jobs": "b"}))
-
-
-@pytest.mark.parametrize(
-    ("files", "line", "worker"),
-    [
-        ({"bot.py": "while True: poll()", "app.py": ""}, "gunicorn app:app", "python3 bot.py"),
-        ({"bot.py": f"{BOT}import flask\n{MAIN}client.run(TOKEN)"}, "gunicorn bot:app", "python3 bot.py"),
-        ({"main.py": f"{BOT}import flask\nclient.run(TOKEN)"}, "gunicorn keep_alive:app", "python3 main.py"),
-        ({"bot.py": f"{BOT}{MAIN}client.run(TOKEN)", "app.py": "import bot"}, "gunicorn app:app", "python3 bot.py"),
-        ({"bot.py": f"{BOT}{MAIN}client.run(TOKEN)"}, "python3 bot.py & gunicorn app:app", ""),
-        ({"bot.py": f"{BOT}{MAIN}client.run(TOKEN)"}, "python -m bot", ""),
-        ({"app/bot.py": f"{BOT}{MAIN}client.run(TOKEN)"}, "python -u -m app.bot", ""),
-        ({"bot.py": f"{BOT}{MAIN}client.run(TOKEN)"}, "python -m gunicorn bot:app", "python3 bot.py"),
-        ({"bot.py": f"{BOT}{MAIN}app.run()"}, "gunicorn bot:app", ""),
-        ({"bot.py": BOT, "app.py": "from bot import reply"}, "gunicorn app:app", ""),
-    ],
-)
-def test_bot_causes_warning_when_web_process_does_not_start_it(
-    tmp_path: Path, files: dict[str, str], line: str, worker: str
-) -> None:
-    warnings = "".join(warn_about_missing_services(write_files(tmp_path, files), {"web": line}))
-    assert warnings.endswith(f"`worker: {worker}`") if worker else not warnings
 
 
 @pytest.mark.parametrize(

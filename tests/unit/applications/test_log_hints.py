@@ -7,6 +7,7 @@ import time
 import pytest
 
 from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE
 from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_fixed_port_hints, list_log_hints
 from swarmbus.features.databases.core.attaching import Catalog, set_attachments
 from swarmbus.features.databases.core.definitions import build_instance
@@ -93,9 +94,12 @@ def test_error_without_database_leads_to_one_command(output: str, expected: str)
         ("KeyError: 'POSTGRES_DB'", "`swarmctl db attach pg shop --env 'POSTGRES_DB={name}' &&"),
         (
             'django.db.utils.ProgrammingError: relation "notes" does not exist',
-            "`swarmctl env set shop RELEASE_COMMAND='python manage.py migrate --noinput' && swarmctl deploy --name",
+            "`swarmctl env set shop RELEASE_COMMAND=MIGRATE_COMMAND && swarmctl deploy --name",
         ),
-        ("prisma:error\nThe table `public.User` does not exist", "RELEASE_COMMAND='npx prisma migrate deploy'"),
+        ("prisma:error\nThe table `public.User` does not exist", "RELEASE_COMMAND=MIGRATE_COMMAND"),
+        ("Can't load plugin: sqlalchemy.dialects:postgresqlql", "expects postgres://"),
+        ("site-packages/redis/connection.py\nTypeError: unexpected keyword argument 'ssl_cert_reqs'", "has no TLS"),
+        ("ImportError: cannot import name 'a' from 'b.c' (/lib/site-packages/b/c.py)", "PYTHON_PACKAGES_DATE"),
         ('type "vector" does not exist', "`swarmctl db update pg --extension vector &&"),
         ('permission denied to create extension "bloom"', "`swarmctl db update pg --extension bloom &&"),
         ('extension "postgis" is not available', "doesn't have postgis"),
@@ -127,8 +131,8 @@ def test_hint_names_stored_variable_that_hides_attachment() -> None:
         "No module named 'redis_lock'",
     ],
 )
-def test_other_output_has_no_hint(output: str) -> None:
-    assert not list_hints(ATTACHED, output)
+def test_other_output_has_no_remedy(output: str) -> None:
+    assert list_hints(ATTACHED, output) == [UNKNOWN_CAUSE] * ("Error" in output)
 
 
 @pytest.mark.parametrize(
@@ -152,14 +156,6 @@ def test_repetitive_output_takes_linear_time(part: str) -> None:
     assert time.process_time() - start < 10
 
 
-@pytest.mark.parametrize(
-    "output", [REFUSED, "no such table: user", "Requested setting DEBUG, but settings are not configured."]
-)
-def test_setup_is_not_suggested_after_it_was_planned(output: str) -> None:
-    assert "--setup" in list_log_hints(BARE, [output])[0]
-    assert "--setup" not in list_log_hints(BARE, [output], HintScope(has_planned_setup=True))[0]
-
-
 def test_ignored_attachment_leads_to_its_variable() -> None:
     (hint,) = list_hints(ATTACHED, REFUSED)
     assert "replace that with the variable DATABASE_URL" in hint
@@ -170,43 +166,24 @@ def test_database_that_setup_offers_gets_no_hint() -> None:
     assert POSTGRES in list_log_hints(BARE, [REFUSED], HintScope(offered=(Fixable.REDIS,)))[0]
 
 
-IMPORT = 'Traceback (most recent call last):\n  File "/app/models.py", line 3, in <module>\n'
-PACKAGE = '  File "/lib/python3.14/site-packages/pydantic/fields.py", line 361, in collect\n'
-
-
 @pytest.mark.parametrize(
     ("output", "version"),
     [
         ("ModuleNotFoundError: No module named 'distutils'", "3.11"),
         ("ModuleNotFoundError: No module named 'cgi'", "3.12"),
         ("AttributeError: module 'pkgutil' has no attribute 'get_loader'", "3.12"),
-        (f"{IMPORT}{PACKAGE}pydantic.errors.PydanticUserError: Field 'id' requires a type annotation", "3.12"),
-        (f"{IMPORT}{PACKAGE.replace('3.14', '3.12')}TypeError: no", ""),
-        (f"{IMPORT}{PACKAGE}ValueError: no", ""),
-        (f"{IMPORT}TypeError: no", ""),
-        (f"{PACKAGE}TypeError: no", ""),
     ],
 )
 def test_crash_on_recent_python_suggests_older_one(output: str, version: str) -> None:
     hints = list_log_hints(BARE, output.splitlines(), HintScope(has_default_name=True))
-    expected = [f"swarmctl env set shop PYTHON_VERSION={version} && swarmctl deploy"] if version else []
+    expected = [f"swarmctl env set shop PYTHON_VERSION={version} && swarmctl deploy"]
     assert [each.split("`")[1] for each in hints] == expected
-    assert list_hints(with_app_variables(BARE, {"PYTHON_VERSION": "3.14"}), output) == []
+    assert list_hints(with_app_variables(BARE, {"PYTHON_VERSION": "3.14"}), output) == [UNKNOWN_CAUSE]
 
 
 def test_missing_settings_module_gets_hint() -> None:
     (hint,) = list_hints(BARE, "ImproperlyConfigured: Requested setting DEBUG, but settings are not configured.")
     assert "`swarmctl env set shop DJANGO_SETTINGS_MODULE=VALUE`" in hint
-
-
-def test_older_python_is_not_suggested_with_older_packages() -> None:
-    assert list_log_hints(BARE, ["No module named 'imp'"])
-    assert not list_log_hints(BARE, ["No module named 'imp'"], HintScope(has_package_hint=True))
-
-
-def test_unknown_mongodb_cluster_leads_to_recipe() -> None:
-    (hint,) = list_log_hints(BARE, ["Error: querySrv ENOTFOUND _mongodb._tcp.cluster0.example.net"])
-    assert MONGODB in hint
 
 
 @pytest.mark.parametrize(("command", "count"), [("npm start", 1), ("gunicorn app", 1), ("./server", 0)])

@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-from datetime import date
-from pathlib import Path
-
 import pytest
 
 from swarmbus.features.applications.builders.packaging import mask_variables
 from swarmbus.features.applications.builders.python.package_changes import read_package_changes, suggest_package_changes
 from swarmbus.features.applications.builders.python.unusable_packages import UnusablePackage
 from swarmbus.features.applications.core.build_hints import format_env_hint, hints_for_app, retrying_with
-from swarmbus.features.applications.workflows.source.package_hints import (
-    PythonSource,
-    find_package_date,
-    format_missing_package_hint,
-)
+from swarmbus.features.applications.workflows.source.failure_hints import format_failure_hint
 from swarmbus.kit.errors import InvalidArgument
 
 CHANGES = "PYTHON_PACKAGE_CHANGES"
@@ -55,37 +47,13 @@ def test_unusable_package_is_upgraded_and_then_omitted() -> None:
 @pytest.mark.parametrize(
     ("error", "changes", "expected"),
     [
-        ("Error loading psycopg2 module", "", "'psycopg2-binary django-cors-headers pillow'"),
+        ("Error loading psycopg2 module", "", "psycopg2-binary"),
         ("No module named 'PIL'", "django-cors-headers==3.0", "'django-cors-headers==3.0 pillow'"),
         ("No module named 'PIL'", "pillow", ""),
         ("No module named 'rare'", "", ""),
         ("No module named 'django.utils.six'", "", ""),
     ],
 )
-def test_only_well_known_missing_packages_are_suggested(
-    tmp_path: Path, error: str, changes: str, expected: str
-) -> None:
-    (tmp_path / "requirements.txt").write_text("Django\n")
-    (tmp_path / "a.py").write_text("import django\nINSTALLED_APPS = ['corsheaders', 'rare']\nmodels.ImageField()\n")
-    source = PythonSource(tmp_path, tmp_path / "requirements.txt", {CHANGES: changes})
-    hint = format_missing_package_hint(source, error, "shop", "again")
+def test_only_well_known_missing_packages_are_suggested(error: str, changes: str, expected: str) -> None:
+    hint = format_failure_hint(error, "shop", {CHANGES: changes}, {}, "again")
     assert hint.partition(f"{CHANGES}=")[2].removesuffix(" && again") == expected
-
-
-def test_date_is_that_of_dependency_file_and_then_of_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    full, shallow = tmp_path / "full", tmp_path / "shallow"
-    subprocess.run(("git", "init", "-q", full), check=True)
-    for name, year in {"requirements.txt": 2019, "app.py": 2021, "README.md": 2025}.items():
-        (full / name).write_text("a")
-        monkeypatch.setenv("GIT_COMMITTER_DATE", f"{year}-01-01T12:00:00Z")
-        for args in ("add .", "-c user.name=a -c user.email=a@example.org commit -qm a"):
-            subprocess.run(("git", *args.split()), cwd=full, check=True)
-    subprocess.run(("git", "clone", "-q", "--depth=1", full.as_uri(), shallow), check=True)
-
-    def find(folder: Path, current: str, year: int = 2026) -> str:
-        source = PythonSource(folder, folder / "requirements.txt", {"PYTHON_PACKAGES_DATE": current})
-        return str(find_package_date(source, date(year, 1, 2)) or "")
-
-    assert [find(full, each) for each in ("", "2019-12-01", "2021-01-01")] == ["2019-12-01", "2021-01-01", ""]
-    assert not find(full, "", 2021)
-    assert find(shallow, "") == "2025-01-01"

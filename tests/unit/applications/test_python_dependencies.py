@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.builders.python.django import list_django_commands, warn_about_static_files
+from swarmbus.features.applications.builders.python.django import list_django_commands
 from swarmbus.features.applications.builders.python.drivers import POSTGRES_DRIVERS, list_driver_additions
 from swarmbus.features.applications.builders.python.extras import read_extras, select_named_extras, select_needed_extras
 from swarmbus.features.applications.builders.python.poetry import read_poetry_lock
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
 from swarmbus.features.applications.builders.python.requirements_file import read_requirements_file
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.features.applications.detection.needs.detection import detect_needs
+from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.packages.python_target import Target
@@ -144,23 +144,18 @@ def test_collectstatic_failure_names_its_remedy(tmp_path: Path, output: str, exp
     (command,) = list_django_commands(create_request(tmp_path, "gunicorn shop.wsgi"), tmp_path, str)
     assert command.diagnose is not None
     assert any(each.endswith(expected) for each in command.diagnose(f"Traceback\n{output}\n"))
-    assert "DISABLE_COLLECTSTATIC=1" in command.diagnose("error")[-1]
+    assert "DISABLE_COLLECTSTATIC=1" in command.diagnose("line 19, in execute_if_local")[-1]
+    assert command.diagnose("Could not find the GDAL library") == [UNKNOWN_CAUSE]
     assert "DISABLE_COLLECTSTATIC" not in "".join(command.diagnose("No module named 'psycopg2'"))
 
 
-@pytest.mark.parametrize(("module", "is_suggested"), [("shop.settings.dev", True), ("shop.settings", False)])
+@pytest.mark.parametrize(("module", "is_suggested"), [("shop.settings.dev", True), ("shop.settings.prod", False)])
 def test_collectstatic_failure_suggests_production_settings(tmp_path: Path, module: str, is_suggested: bool) -> None:
     (command,) = list_django_commands(create_request(tmp_path, "", DJANGO_SETTINGS_MODULE=module), tmp_path, str)
     assert command.diagnose is not None
-    assert ("APP DJANGO_SETTINGS_MODULE=shop.settings.prod`" in "".join(command.diagnose("error"))) == is_suggested
-
-
-def test_unserved_static_files_cause_warning_until_variable_is_set(tmp_path: Path) -> None:
-    assert "APP ENABLE_WHITENOISE=1" in next(warn_about_static_files(create_request(tmp_path, ""), tmp_path))
-    assert not list(warn_about_static_files(create_request(tmp_path, "", ENABLE_WHITENOISE="0"), tmp_path))
-    for env, expected in (({}, ["1"]), ({"ENABLE_WHITENOISE": "0"}, [])):
-        needs = detect_needs(tmp_path, {"web": "gunicorn shop.wsgi"}, env)
-        assert [each.value for each in needs.variables if each.name == "ENABLE_WHITENOISE"] == expected
+    assert (
+        "APP DJANGO_SETTINGS_MODULE=shop.settings.prod`" in "".join(command.diagnose("No module named 'a'"))
+    ) == is_suggested
 
 
 def test_unclosed_quotation_mark_is_reported_with_its_file_and_line(tmp_path: Path) -> None:

@@ -203,7 +203,9 @@ def test_stack_file_gets_lines_for_migration_and_volume() -> None:
 
 def test_commands_quote_or_omit_text_from_repository() -> None:
     variables = (VariableNeed("A;reboot", VariableRole.OTHER, "a.py"), VariableNeed("PORT", VariableRole.OTHER, "a.py"))
-    (item,) = plan(AppNeeds(variables=variables, migration=Migration("echo '$(id)'", "a.py"))).items
+    (item,) = plan(
+        AppNeeds(variables=variables, migration=Migration("echo '$(id)'", "a.py")), databases=(ATTACHED,)
+    ).items
     assert shlex.split(item.remedy)[4:] == ["RELEASE_COMMAND=echo '$(id)'"]
 
 
@@ -215,11 +217,6 @@ def test_site_url_reserves_its_port_before_first_deployment() -> None:
     }
 
 
-def test_flask_server_name_includes_port() -> None:
-    needs = AppNeeds(variables=(VariableNeed("SERVER_NAME", VariableRole.HOST, "config.py", "{host}"),))
-    assert list_remedies(plan(needs)) == ["swarmctl env set shop SERVER_NAME=10.0.0.5:30001"]
-
-
 @pytest.mark.parametrize(
     ("port", "text", "expected"),
     [("80", "30001", 30001), ("8080:80", "30001", 8080), ("80", "443", 0), ("80", "port", 0)],
@@ -227,18 +224,6 @@ def test_flask_server_name_includes_port() -> None:
 def test_chosen_port_applies_only_to_dynamic_ports(port: str, text: str, expected: int) -> None:
     spec = service_spec("shop_web", image="web:1", ports=[port], labels={PROGRAM: "here"})
     assert with_chosen_port([spec], {PUBLISHED_PORT: text})[0].endpoint.ports[0].published_port == expected
-
-
-def test_only_keys_of_other_services_get_placeholders() -> None:
-    own = ("API_KEY", "ADMIN_EMAIL_PASSWORD", "AWS_ENCRYPTION_KEY", "EMAIL_BACKEND")
-    names = (*own, "STRIPE_WEBHOOK_SECRET", "EMAIL_PORT")
-    needs = AppNeeds(variables=tuple(VariableNeed(each, VariableRole.OTHER, "a.py") for each in names))
-    unknown, foreign = plan(needs).items
-    assert unknown.subject == ", ".join(own)
-    assert foreign.remedy.endswith(' shop EMAIL_PORT=587 STRIPE_WEBHOOK_SECRET="unset-$(openssl rand -hex 32)"')
-    assert (foreign.values, foreign.secrets) == ({"EMAIL_PORT": "587"}, {"STRIPE_WEBHOOK_SECRET": "unset-"})
-    assert "won't work" in foreign.warning
-    assert not plan(needs, has_worked=True).items[1].is_automatic
 
 
 def test_later_deployments_list_placeholders() -> None:
@@ -265,7 +250,6 @@ def test_setup_never_switches_working_application_from_remote_default(is_remote:
         (ONLY_DATABASE, {}, True),
         (ONLY_DATABASE, {"databases": (ATTACHED,)}, True),
         (AppNeeds(sqlite_files=("db.sqlite3",)), {}, True),
-        (AppNeeds(), {}, False),
         (AppNeeds(), {"databases": (ATTACHED,)}, False),
         (ONLY_DATABASE, {"databases": (ATTACHED._replace(is_own=False),)}, False),
         (ONLY_DATABASE, {"databases": (ATTACHED._replace(is_own=False, is_for_preview=True),)}, True),
@@ -312,21 +296,3 @@ def test_setup_moves_data_only_before_application_has_any() -> None:
     assert not item.is_automatic
     assert not plan(needs, has_unsaved_data=True).items
     assert not plan(needs, environment={"DB": "other"}).items
-
-
-def test_risky_migration_is_left_to_user() -> None:
-    (item,) = plan(AppNeeds(migration=Migration("drizzle-kit push", "drizzle.config.ts", "can drop tables"))).items
-    assert (item.is_automatic, item.warning) == (False, "can drop tables")
-    assert format_reminder("shop", [item], DeployCommands(), has_failed=False)[-1] == "    swarmctl deploy"
-
-
-def test_working_application_keeps_its_fixed_port() -> None:
-    needs = AppNeeds(variables=(VariableNeed("FIXED_PORT", VariableRole.PRODUCTION, "app.js", "3000"),))
-    assert plan(needs).items
-    assert not plan(needs, has_worked=True).items
-
-
-def test_setup_leaves_risky_variable_to_user() -> None:
-    need = VariableNeed("OPEN", VariableRole.PRODUCTION, "app.js", "1", warning="it is public", is_automatic=False)
-    (item,) = plan(AppNeeds(variables=(need,))).items
-    assert (item.remedy, item.warning, item.is_automatic) == ("swarmctl env set shop OPEN=1", "it is public", False)

@@ -99,7 +99,7 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
             raise changed
         with TemporaryDirectory(prefix="swarmbus-home-", ignore_cleanup_errors=True) as home:
             _copy_home_files(Path(home))
-            variables = _build_environment(toolchains, env, staging, home)
+            variables = build_environment(toolchains, env, staging, home)
             for command in commands:
                 directory = staging / command.directory
                 if command.cached is not None:
@@ -207,7 +207,7 @@ def _preserve_empty_directories(directory: Path) -> None:
         directories[:] = [each for each in directories if each != "node_modules"]
 
 
-def _build_environment(
+def build_environment(
     toolchains: Sequence[Toolchain], env: Mapping[str, str], directory: Path, home: str
 ) -> dict[str, str]:
     host = select_host_variables() | {name: value for each in toolchains for name, value in each.host_env.items()}

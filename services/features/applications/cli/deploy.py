@@ -150,9 +150,9 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         with retrying_with(offer.format_next_command):
             plan = await deploy_app(deployment, Path(), offer, files)
         code = await deployment.report_outcome(plan.stack, context.output.print_line)
-        hint = offer.format_package_hint(deployment.failures.values())
+        hint = offer.format_failure_hint(deployment.failures.values())
     except SwarmError as error:
-        hint = offer.format_package_hint([error])
+        hint = offer.format_failure_hint([error])
         if isinstance(error, Unavailable) or not (hint or offer.format_reminder(has_failed=True)):
             raise
         print_error_with_hints(context.output, error)
@@ -183,7 +183,6 @@ def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
         commands=DeployCommands(
             shlex.join(("swarmctl", "deploy", "--setup", *arguments)), shlex.join(("swarmctl", "deploy", *arguments))
         ),
-        suggests_packages=True,
     )
 
 

@@ -35,7 +35,7 @@ _DEBUG_RISK: Final = "so error pages show source code and settings to every visi
 _NEW_KEY: Final = '"$(openssl rand -hex 32)"'
 
 _Flag = Literal["debug", "weak_key", "rejects_host", "needs_https", "needs_build"]
-_OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
+OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
 _REDIRECT: Final = "SECURE_SSL_REDIRECT"
 _Name = Annotated[str, Meta(pattern=r"\A[A-Za-z_][A-Za-z0-9_]{0,63}\Z")]
 _CONTROLS_BUILD: Final = re.compile(
@@ -61,6 +61,14 @@ class EffectiveSettings(Struct, frozen=True, kw_only=True):
     empty_sqlite: _Path = ""
     """The default database, if it is a SQLite file without content."""
     is_saved: bool = False
+    missing: str = ""
+    """The unset variable that the settings read last before they failed. Only a setup gets this and the next fields."""
+    read: tuple[_Name, ...] = ()
+    database: tuple[str, str, str, str, str] = ("", "", "", "", "")
+    """The default database's engine, name, host, port, and user."""
+    sqlite_file: str = ""
+    uses_redis: bool = False
+    lacks_file_server: bool = False
 
     def __post_init__(self) -> None:
         if any(map(_CONTROLS_BUILD.fullmatch, self.changes)):
@@ -116,7 +124,7 @@ class SettingsAdvice:
             "weak_key": f"{self._name} uses a SECRET_KEY from its source code, so its readers can forge signed data",
         }
         dangers = tuple(text for flag, text in texts.items() if flag in self._settings.found)
-        is_offered = all(flag in self._offered for flag in _OVERRIDABLE if flag in self._settings.found)
+        is_offered = all(flag in self._offered for flag in OVERRIDABLE if flag in self._settings.found)
         return SettingsReport(
             service=self._name,
             dangers=dangers,
@@ -164,7 +172,7 @@ class SettingsAdvice:
     def _format_override_command(self, *, shows_values: bool) -> str:
         """Return one command that replaces the other steps, if those include edits and a build can override settings."""
         settings, variables = self._settings, self._variables
-        names = [name for flag, name in _OVERRIDABLE.items() if flag in settings.left]
+        names = [name for flag, name in OVERRIDABLE.items() if flag in settings.left]
         listed = self._list_overridden()
         if not self._app or self._spec.task.driver != "process" or not set(names) - set(listed):
             return ""
@@ -185,7 +193,7 @@ class SettingsAdvice:
         return f"swarmctl env set {self._app} {text} && {self._deploy}"
 
     def _list_overridden(self) -> list[str]:
-        known = (*_OVERRIDABLE.values(), "DATABASES", _REDIRECT)
+        known = (*OVERRIDABLE.values(), "DATABASES", _REDIRECT)
         return [each for each in known if each in self._variables.get(OVERRIDE_VARIABLE, "")]
 
     def _list_https_warnings(self) -> Iterator[str]:
@@ -200,7 +208,7 @@ class SettingsAdvice:
             "    3. in it, give the port `published: 443` and `x-ingress: {host: NAME, tls: auto}`, and deploy again",
         ]
         # The command for another problem also sets the variable, and a setup no longer changes it afterward.
-        if self._spec.task.driver == "process" and self._settings.found.isdisjoint(_OVERRIDABLE):
+        if self._spec.task.driver == "process" and self._settings.found.isdisjoint(OVERRIDABLE):
             names = ",".join(dict.fromkeys((*self._list_overridden(), _REDIRECT)))
             lines += (
                 "  hint: to try it without HTTPS, so that anyone on the network can read passwords and cookies, run:",

@@ -14,6 +14,7 @@ from swarmbus.features.applications.detection.needs.variable_names import is_var
 from swarmbus.features.releases.interface.attachments import DatabaseKind
 
 MISSING_VARIABLES_MAX: Final = 20
+UNKNOWN_CAUSE: Final = "the cause is unknown; see the application's error above"
 
 _REMOVED_FROM_PYTHON: Final = {
     re.compile(
@@ -25,8 +26,6 @@ _REMOVED_FROM_PYTHON: Final = {
     re.compile(r"module '(?:pkgutil|ast)' has no attribute|cannot import name '\w+' from '(?:pkgutil|ast)'"): "3.12",
 }
 """The errors about removed parts of the standard library, each with a version that has them."""
-_NEW_PYTHON_PACKAGE: Final = re.compile(r"/python3\.(?:1[3-9]|[2-9]\d)/site-packages/")
-_INCOMPATIBILITY: Final = re.compile(r"(?m)^(?:[\w.]+\.)?(?:Attribute|Import|Name|Type|PydanticUser|Config)Error: ")
 _PORTS: Final = {
     DatabaseKind.POSTGRES: "5432",
     DatabaseKind.REDIS: "6379",
@@ -95,21 +94,12 @@ _MISSING_VARIABLE: Final = (
 _PYDANTIC_FIELD: Final = re.compile(r"(?m)^([A-Za-z]\w{1,63})\n +[Ff]ield required")
 _ENVALID_SECTION: Final = re.compile(r"Missing environment variables:\n((?: +\w+: .*\n?)+)")
 _ENVALID_NAME: Final = re.compile(rf"(?m)^ +{_NAME}:")
-_MIGRATIONS: Final = {
-    re.compile(r"django[./]db"): "python manage.py migrate --noinput",
-    re.compile(r"(?i)prisma"): "npx prisma migrate deploy",
-    re.compile(r"flask_sqlalchemy|flask[./]app"): "flask db upgrade",
-    re.compile(r"sqlalchemy"): "alembic upgrade head",
-    re.compile(r"(?i)sequelize"): "npx sequelize-cli db:migrate",
-    re.compile(r"(?i)drizzle"): "npx drizzle-kit migrate",
-    re.compile(r"(?i)knex"): "npx knex migrate:latest",
-}
 _FAILED_MIGRATION: Final = re.compile(
     r"""File "[^"]{0,400}/(?:management/commands/migrate|alembic/command|flask_migrate/__init__)\.py", line"""
     r"|^Error: P30\d\d$|^migration failed with error: |^FAILED: (?:Can't locate revision|Multiple head|Target database)"
     r"|^CommandError: Conflicting migrations|^ERROR \[flask_migrate\] Error: "
 )
-_ERROR_LINE: Final = re.compile(
+ERROR_LINE: Final = re.compile(
     r"Traceback \(most recent call last\)|[\w.]{0,100}(?:Error|ERROR|FAILED)(?: \[\w{1,60}\])?: |npm (?:ERR!|error) "
     r"|\w{0,2}sh: .{0,200}not found$|\S{0,200}: can't open file "
 )
@@ -200,12 +190,7 @@ def has_failed_migration(command: str, lines: Sequence[str]) -> bool:
         return True
     *ignored, _ = re.split(r";|\|\|", command)
     start = next((index for index, line in enumerate(lines) if _SERVER_START.search(line)), len(lines))
-    return any(map(_MIGRATE_COMMAND.search, ignored)) and any(map(_ERROR_LINE.match, lines[:start]))
-
-
-def guess_migration(text: str) -> str:
-    """Return the usual migration command of the library that reported an error, or an empty string."""
-    return next((command for pattern, command in _MIGRATIONS.items() if pattern.search(text)), "")
+    return any(map(_MIGRATE_COMMAND.search, ignored)) and any(map(ERROR_LINE.match, lines[:start]))
 
 
 def find_missing_driver(text: str) -> str:
@@ -229,11 +214,5 @@ def find_missing_extensions(text: str) -> Iterator[str]:
 
 
 def find_older_python(text: str) -> str:
-    """Return a Python version that may not have an error of a recent one, or an empty string."""
-    if version := next((each for pattern, each in _REMOVED_FROM_PYTHON.items() if pattern.search(text)), ""):
-        return version
-    traceback = text.rpartition("Traceback (most recent call last)")[2]
-    last_frame = traceback.rpartition('  File "')[2]
-    is_in_package = _NEW_PYTHON_PACKAGE.search(last_frame.partition("\n")[0]) and _INCOMPATIBILITY.search(last_frame)
-    # A request's traceback has no module's frame, apart from that of the server's own script.
-    return "3.12" if is_in_package and re.search(r'\.py", line \d+, in <module>', traceback) else ""
+    """Return a Python version that has the part of the standard library that an error lacks, or an empty string."""
+    return next((each for pattern, each in _REMOVED_FROM_PYTHON.items() if pattern.search(text)), "")

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from swarmbus.features.applications.core import log_errors
-from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.recipes import format_recipe_command
 from swarmbus.features.applications.core.setup.model import FIXABLE_DATABASES
 from swarmbus.features.applications.detection.needs.variable_names import (
@@ -16,6 +15,7 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     is_generated_secret,
     map_database_variables,
 )
+from swarmbus.features.applications.detection.python_packages import find_missing_package
 from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, DatabaseKind
 from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScope
 from swarmbus.kit.model.attachments import Attachment, list_attachments
@@ -67,6 +67,13 @@ _URL_REMEDIES: Final = {
     ),
 }
 """The errors that another form of a PostgreSQL URL fixes, each with its explanation and that form."""
+_EXPLANATIONS: Final = {
+    r"dialects:postgresqlql|postgres\.E005": "DATABASE_URL starts with postgresql://; check for code that expects postgres://",
+    r"(?s)/redis/.{0,2000}unexpected keyword argument 'ssl": "REDIS_URL has no TLS; pass TLS options only for rediss://",
+    r"cannot import name '\w+' from '[\w.]+' \(\S{0,300}site-packages/": (
+        "that package's version lacks the name; pin another, or set PYTHON_PACKAGES_DATE to a day when the code worked"
+    ),
+}
 _PYTHON_SERVER: Final = re.compile(r"\b(?:python3?|gunicorn|uvicorn|hypercorn|waitress-serve|flask|fastapi)\b")
 _INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$| {4,}[~^]+$")
 """Matches a stack frame inside Node.js, or the markers below a line of a Python traceback."""
@@ -84,8 +91,13 @@ def shorten_package_path(line: str) -> str:
 def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = HintScope()) -> list[str]:
     """Return the hints for errors that an application doesn't have on its developer's computer."""
     text = "\n".join(line[:LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
-    hints = _Hints(spec, text, scope)
-    return list(dict.fromkeys(hints.list_all())) or ([] if scope.has_package_hint else list(hints.list_python_hints()))
+    hints = list(dict.fromkeys(_Hints(spec, text, scope).list_all()))
+    is_explained = hints or scope.offered or find_missing_package(text)
+    return (
+        hints
+        if is_explained or not any(map(log_errors.ERROR_LINE.match, text.splitlines()))
+        else [log_errors.UNKNOWN_CAUSE]
+    )
 
 
 def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:
@@ -114,7 +126,6 @@ class _Hints:
         self._env = dict(each.partition("=")[::2] for each in spec.task.container.env)
         self._deploy = scope.format_deploy_command(self._app)
         self._offered = scope.offered
-        self._setup = "" if scope.has_planned_setup else f"`{self._deploy} --setup`"
         self._attached: dict[DatabaseKind, Attachment] = {}
         for each in sorted(list_attachments(spec), key=lambda each: each.prefix not in {"DATABASE", "REDIS"}):
             is_redis = each.prefix == "REDIS" or self._env.get(f"{each.prefix}_URL", "").startswith("redis")
@@ -127,18 +138,14 @@ class _Hints:
                 f"`swarmctl env set {self._app} --env-file .env`"
             )
         if "but settings are not configured" in self._text and not self._env.get("DJANGO_SETTINGS_MODULE"):
-            yield (
-                f"Django has no settings module; {self._setup and f'run {self._setup}, or '}name the module with "
-                f"`swarmctl env set {self._app} DJANGO_SETTINGS_MODULE=VALUE`"
-            )
+            yield f"Django has no settings module; run `swarmctl env set {self._app} DJANGO_SETTINGS_MODULE=VALUE`"
         missing = [name for name in log_errors.find_missing_variables(self._text) if not self._env.get(name)]
         yield from self._list_variable_hints(missing)
         if not any(map(find_database_field, missing)):
             yield from self._list_connection_hints()
         yield from self._list_driver_hints()
         yield from self._list_schema_hints()
-
-    def list_python_hints(self) -> Iterator[str]:
+        yield from (hint for pattern, hint in _EXPLANATIONS.items() if re.search(pattern, self._text))
         if self._spec.task.driver != "process" or self._env.get(PYTHON_VERSION):
             return
         if version := log_errors.find_older_python(self._text):
@@ -166,11 +173,6 @@ class _Hints:
             yield f"the application needs {', '.join(others)}; run `swarmctl env set {self._app} {' '.join(values)} && {self._deploy}`"
 
     def _list_connection_hints(self) -> Iterator[str]:
-        if re.search(r"querySrv E[A-Z]+ _mongodb\._tcp\.|DNS query name does not exist: _mongodb\._tcp\.", self._text):
-            yield (
-                "the host in the mongodb+srv:// address wasn't found, and may be a default in the code; set your "
-                f"server's address with `swarmctl env set`, or, {self._suggest_server(DatabaseKind.MONGODB, {})}"
-            )
         down = set()
         for kind, link in self._attached.items():
             port = re.search(r"@127\.0\.0\.1:(\d+)", self._env.get(f"{link.prefix}_URL", ""))
@@ -185,13 +187,11 @@ class _Hints:
         kind, link = server.kind, self._attached.get(server.kind)
         if link is not None and link.name == server.host:
             return f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
-        setup = self._setup
         if link is None:
             problem = (
                 f"the host {server.host} doesn't exist" if server.host else f"no {_TITLES[kind]} database is attached"
             )
-            alternative = f", or {setup} to also set the variables that the code reads"
-            return f"{problem}; {self._suggest_server(kind, {})}{alternative if setup and kind not in RECIPE_KINDS else ''}"
+            return f"{problem}; {self._suggest_server(kind, {})}"
         problem = f"the application doesn't use the address of database {link.name}"
         stored = map_database_variables(kind, self._spec.annotations.labels.get(VARIABLES_LABEL, "").split())
         if stored:
@@ -237,17 +237,7 @@ class _Hints:
                 f"describes, and set its address with `swarmctl env set {self._app} {link.prefix}_URL=VALUE`"
             )
         if "no such table: " in self._text:
-            if Fixable.SQLITE in self._offered:
-                yield (
-                    "the SQLite database has no tables; if the setup has no migration, create them in a Procfile line "
-                    "such as `web: SETUP_COMMAND && START_COMMAND`"
-                )
-                return
-            setup = self._setup and f"{self._setup} adds a volume and a detected migration; otherwise, "
-            yield (
-                f"the SQLite database has no tables; {setup}create the tables in a Procfile line such as `web: SETUP_COMMAND && START_COMMAND`, and "
-                "list the file in the variable PERSISTENT_PATHS"
-            )
+            yield "the SQLite database has no tables; create them in a Procfile line such as `web: SETUP_COMMAND && START_COMMAND`"
         elif log_errors.has_missing_table(self._text):
             yield self._describe_missing_table()
 
@@ -256,10 +246,9 @@ class _Hints:
             return "the job uses a table that no migration has created yet; check the order of its commands"
         if self._env.get(RELEASE_COMMAND):
             return f"a table is missing; run `{self._deploy}`, and check that {RELEASE_COMMAND} creates it"
-        command = shlex.quote(log_errors.guess_migration(self._text) or "MIGRATE_COMMAND")
         return (
             "a table is missing; to run the migrations before each release, run "
-            f"`swarmctl env set {self._app} {RELEASE_COMMAND}={command} && {self._deploy}`"
+            f"`swarmctl env set {self._app} {RELEASE_COMMAND}=MIGRATE_COMMAND && {self._deploy}`"
         )
 
 

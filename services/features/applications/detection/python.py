@@ -10,7 +10,7 @@ import re
 import shlex
 import tomllib
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -34,7 +34,6 @@ OVERRIDE_VARIABLE: Final = "OVERRIDE_SETTINGS"
 """The variable that lists the Django settings to override. The next two have the values."""
 KEY_VARIABLE: Final = "DJANGO_SECRET_KEY"
 HOSTS_VARIABLE: Final = "DJANGO_ALLOWED_HOSTS"
-_SERVES_STATIC_FILES: Final = re.compile(r"(?i)whitenoise|servestatic|dj_static|storages\.backends|views\.static")
 _WSGI_FRAMEWORKS: Final = ("Flask", "Bottle")
 _ASGI_FRAMEWORKS: Final = ("FastAPI", "Starlette", "Quart", "Litestar")
 _FRAMEWORKS: Final = (*_WSGI_FRAMEWORKS, *_ASGI_FRAMEWORKS)
@@ -46,7 +45,6 @@ _BOT_MODULES: Final = frozenset(
 )
 _STARTS_BOT: Final = re.compile(r"\.(?:run|\w*polling|run_until_disconnected)\(")
 _IMPORT: Final = re.compile(r"(?m)^(?:import|from) (\w+)")
-_IMPORT_LINE: Final = re.compile(r"(?m)^[ \t]*(?:import|from) (.*)")
 _READS_PORT: Final = re.compile(r"""["']PORT["']""")
 _APP_NAMES: Final = ("app", "application")
 _MENTIONS_APP: Final = re.compile("|".join(("app", *_FRAMEWORKS)))
@@ -93,13 +91,6 @@ def find_supplied_servers(lines: Iterable[str]) -> tuple[str, ...]:
     return tuple(server for server in SUPPLIED_SERVERS if server in tokens)
 
 
-def lacks_static_file_server(directory: Path, files: Iterable[str]) -> bool:
-    """Return whether a Django project has static files, and nothing in these files seems to serve them."""
-    names = (name for name in files if re.search(r"(settings.*|[aw]sgi|urls)\.py$", name))
-    code = "\n".join(read_code(directory / name) for name in names)
-    return "django.contrib.staticfiles" in code and not _SERVES_STATIC_FILES.search(code)
-
-
 def _detect_django(directory: Path, files: list[Path]) -> list[StartCommand]:
     scripts = [each for each in files if each.name == "manage.py" and "django" in _read_lowercase(directory / each)]
     found = []
@@ -140,7 +131,7 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
     texts = {
         each: read_optional_text(directory / each) for each in files if not each.name.startswith(("test", "conft"))
     }
-    trees = {file: parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
+    trees = {file: _parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
     nodes = [node for tree in trees.values() for node in tree.body]
     subclasses = {
         node.name: name
@@ -163,7 +154,7 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
     ]
 
 
-def parse_module(text: str) -> ast.Module:
+def _parse_module(text: str) -> ast.Module:
     """Parse a module. If it uses syntax of a newer Python, parse the top-level statements that this Python accepts."""
     if (tree := _parse_statements(text)) is not None:
         return tree
@@ -241,7 +232,9 @@ def _read_configured_entry(directory: Path) -> tuple[str, str]:
     """Return the module and object that the Flask or FastAPI command is configured to run. Either can be empty."""
     if found := _FLASK_APP.search(read_optional_text(directory / ".flaskenv")):
         return found[1].replace("/", ".").lstrip("."), found[2] or ""
-    module, _, name = str(_read_pyproject_table(directory, "tool", "fastapi").get("entrypoint", "")).partition(":")
+    module, _, name = str(
+        read_toml_table(directory / "pyproject.toml", "tool", "fastapi").get("entrypoint", "")
+    ).partition(":")
     return module, name
 
 
@@ -316,26 +309,6 @@ def _detect_programs(directory: Path, files: list[Path]) -> list[StartCommand]:
     return [found[each] for each in [each for each in nearest if each.stem in _PROGRAM_NAMES] or nearest]
 
 
-def find_unstarted_bot(directory: Path, tokens: Collection[str]) -> str:
-    """Return the command for a bot that the commands with these tokens don't start, or an empty string."""
-    files = [each for each in find_source_files(directory, ".py") if len(each.parts) == 1 or each.stem == "bot"]
-    texts = {each: read_optional_text(directory / each) for each in files}
-    imported = {each: set(re.findall(r"\w+", " ".join(_IMPORT_LINE.findall(text)))) for each, text in texts.items()}
-    for file, text in texts.items():
-        is_bot = file.stem == "bot" or not _BOT_MODULES.isdisjoint(_IMPORT.findall(text))
-        if not is_bot or any(f"/{file}".endswith(f"/{each}") for each in tokens):
-            continue
-        # The `run` method of a web application starts only its development server.
-        starts_bot = _STARTS_BOT.search(text.replace("app.run(", ""))
-        is_imported = any(each.rpartition(".")[2] == file.stem for each in tokens) or any(
-            file.stem in names for each, names in imported.items() if each != file
-        )
-        # An import runs a module, except for its `__main__` block.
-        if (starts_bot and "__main__" in text) if is_imported else (starts_bot or str(file) == "bot.py"):
-            return f"python3 {shlex.quote(str(file))}"
-    return ""
-
-
 def _build_bot_command(name: str, text: str) -> StartCommand:
     return StartCommand("a Python bot", f"python3 {name}", process="web" if _READS_PORT.search(text) else "worker")
 
@@ -352,7 +325,7 @@ def _detect_script(directory: Path) -> list[StartCommand]:
         return [each for each in scripts if each.is_certain] or scripts
     if (directory / "bot.py").is_file():
         return [_build_bot_command("bot.py", read_optional_text(directory / "bot.py"))]
-    entry = next(iter(_read_pyproject_table(directory, "project", "scripts").values()), "")
+    entry = next(iter(read_toml_table(directory / "pyproject.toml", "project", "scripts").values()), "")
     module, _, function = str(entry).partition(":")
     source = "PYTHONPATH=src " if (directory / "src").is_dir() else ""
     line = f'{source}python3 -c "from {module} import {function}; {function}()"'
@@ -381,9 +354,9 @@ def _read_lowercase(path: Path) -> str:
     return read_optional_text(path).lower()
 
 
-def _read_pyproject_table(directory: Path, *keys: str) -> dict[str, Any]:
+def read_toml_table(file: Path, *keys: str) -> dict[str, Any]:
     try:
-        table = tomllib.loads(read_optional_text(directory / "pyproject.toml"))
+        table = tomllib.loads(read_optional_text(file))
     except ValueError:  # The code that installs the dependencies reports an invalid file.
         return {}
     for key in keys:

@@ -1,4 +1,4 @@
-"""Runs in a task, and prints the effective settings of its Django server as JSON (``core/app_settings.py``).
+"""Runs in a task or before a build, and prints the effective settings of a Django server as JSON (``core/app_settings.py``).
 
 The program starts the server's WSGI module, ASGI module, or manage.py with the server's interpreter, directory, and
 variables, and stops it before Django loads the applications. To find a fix, it repeats that with other variables.
@@ -6,7 +6,7 @@ variables, and stops it before Django loads the applications. To find a fix, it 
 Invariants:
 
 - It needs only the standard library of Python 3.7, because it runs on the application's interpreter.
-- It prints no value of a variable, no key, and no source code, and it writes no file.
+- In a task, it prints no value of a variable, no key, and no source code, and it writes no file.
 """
 
 from __future__ import annotations
@@ -229,20 +229,24 @@ class _Probe:
             settings = _start_until_setup(request["root"], request["entry"])
         except (Exception, SystemExit):  # noqa: BLE001 - the application's code can raise anything
             return {"missing": [each for each in read if each not in set(os.environ)][-1:]}
-        key, database = str(settings.SECRET_KEY), settings.DATABASES.get("default", {})
+        key, database = str(settings.SECRET_KEY or ""), settings.DATABASES.get("default", {})
         locations, has_key = _inspect_source(request["root"], key)
         is_allowed = importlib.import_module("django.http.request").validate_host
         is_literal = bool(key) and has_key and key not in {each.strip() for each in given}
+        used = [*sys.modules, *map(vars(settings).get, ("MIDDLEWARE", "STORAGES", "STATICFILES_STORAGE"))]
+        has_file_server = re.search(r"whitenoise|servestatic|dj_static|storages\.backends", str(used))
         return {
-            "read": [each for each in dict.fromkeys(read) if isinstance(each, str)],
+            "read": [each for each in dict.fromkeys(read) if re.fullmatch(r"[A-Z][A-Z0-9_]{0,63}", str(each))],
             "module": os.environ.get(_MODULE_VARIABLE, ""),
             "locations": locations,
             "debug": bool(settings.DEBUG),
-            "weak_key": is_literal or key.startswith("django-insecure-"),
+            "weak_key": is_literal or key.startswith("django-insecure-") or (not key and "command" in request),
             "rejects_host": not all(is_allowed(each.lower(), settings.ALLOWED_HOSTS) for each in request["hosts"]),
             "needs_https": bool(settings.SECURE_SSL_REDIRECT) and not request["has_tls"],
             "needs_build": _lacks_static_manifest(settings),
-            "database": [str(database.get(each) or "") for each in ("ENGINE", "NAME", "HOST")],
+            "database": [str(database.get(each) or "") for each in ("ENGINE", "NAME", "HOST", "PORT", "USER")],
+            "uses_redis": any("redis://" in str(vars(settings).get(each)) for each in ("CACHES", "CELERY_BROKER_URL")),
+            "lacks_file_server": "django.contrib.staticfiles" in settings.INSTALLED_APPS and not has_file_server,
         }
 
     def _list_host_values(self, name: str) -> list[tuple[str, str]]:
@@ -271,7 +275,8 @@ class _Probe:
                 changes = {**changes, name: self._list_host_values(name)[0][1]}
             else:
                 # Settings with another database would hide the application's data.
-                is_fixed = state.get(problem) is False and state["database"] == self._first["database"]
+                is_same = self._request.get("is_new") or state.get("database") == self._first["database"]
+                is_fixed = state.get(problem) is False and bool(is_same)
                 if is_fixed:
                     self._changes, self._state = merged, state
                 return is_fixed
@@ -335,9 +340,16 @@ class _Probe:
                 }
         return _run_in_child(self._count_unapplied_migrations) if engine else {}
 
+    def _describe_needs(self) -> dict[str, Any]:
+        found = {each: self._state[each] for each in ("read", "database", "uses_redis", "lacks_file_server")}
+        engine, name = found["database"][:2]
+        if "sqlite" in engine and name and "memory" not in name:
+            found["sqlite_file"] = os.path.relpath(name, os.environ["SWARMBUS_PROBE_BASE"])
+        return found
+
     def run(self) -> dict[str, Any]:
         if "debug" not in self._first:
-            return {"kind": "unloadable"}
+            return {"kind": "unloadable", "missing": "".join(self._first.get("missing", ()))}
         for problem in ("debug", "weak_key", "rejects_host"):
             self._fix(problem)
         if self._state["rejects_host"] and self._first["debug"]:
@@ -346,6 +358,10 @@ class _Probe:
             self._fix("weak_key")
         if not self._first["needs_https"]:
             self._fix("needs_https")
+        if self._request.get("is_new") and not re.search(
+            rf"{self._state['module']}['\"]", _read_source(Path("manage.py"))
+        ):
+            self._changes[_MODULE_VARIABLE] = self._state["module"]  # Migrations must use the server's settings.
         flags = ("debug", "weak_key", "rejects_host", "needs_https", "needs_build")
         scripts = (Path(each, "manage.py") for each in (self._request["root"], os.getcwd()))
         script = next((each for each in scripts if each.is_file()), None)
@@ -357,13 +373,20 @@ class _Probe:
             "changes": {name: self._describe_change(name, value) for name, value in self._changes.items()},
             "locations": self._state["locations"],
             "script": os.path.relpath(script, os.environ["SWARMBUS_PROBE_BASE"]) if script else "",
-            **self._inspect_database(),
+            **(self._describe_needs() if "command" in self._request else self._inspect_database()),
         }
 
 
 def main(source: str, request: dict[str, Any]) -> None:
     """Find the server, and continue in its interpreter, where the request has an ``entry``."""
     signal.alarm(2 * SEARCH_S)
+    if "command" in request:  # The server isn't running yet.
+        os.environ.update(each.split("=", 1) for each in request["command"] if re.fullmatch(r"[A-Z_]+=[^$]*", each))
+        planned = _Server(
+            ["", *(x for x in request["command"] if "manage.py" not in x)], os.getcwd(), dict(os.environ), False
+        )
+        root, file = _find_entry(planned) or (os.getcwd(), os.path.abspath("manage.py"))
+        request.update(root=root, entry=file, argv=[file], added=_list_added_variables(planned))
     if "entry" in request:
         with suppress(ImportError):  # Each attempt would otherwise import these again.
             for name in ("django.core.management", "django.core.wsgi", "django.http.request"):

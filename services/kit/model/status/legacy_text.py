@@ -372,21 +372,6 @@ def parse_release_files(source: str) -> str:
     return source.partition(" at ")[0]
 
 
-_KNOWN_CAUSE = compile_lazily(
-    r"swarmctl (?:env set (?:\S+ (\w+)=)?|db )|(?<!&& swarmctl deploy )--setup|hint: database |driver is missing"
-    r"|exited with code 12[67]"
-)
-
-
-def has_known_release_cause(error: str, *, ignored_variable: str) -> bool:
-    """Return whether a release's error and hints name a cause, other than a hint to set ``ignored_variable``."""
-    return any(found[1] != ignored_variable for found in _KNOWN_CAUSE.finditer(error))
-
-
-def reports_application_failure(error: str) -> bool:
-    return re.search("returned 500|exited with code|the application uses Python", error) is not None
-
-
 # -- volumes and backups
 
 _BACKED_UP: Final = " is being backed up"

@@ -1,4 +1,4 @@
-"""Collects the static files of a Django project, and warns if nothing serves them."""
+"""Collects the static files of a Django project."""
 
 from __future__ import annotations
 
@@ -11,28 +11,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.builders.toolchain import APP_DIR, BuildCommand, BuildRequest
+from swarmbus.features.applications.builders.toolchain import APP_DIR, PLACEHOLDER, BuildCommand, BuildRequest
 from swarmbus.features.applications.core.build_hints import format_env_hint
+from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE, find_missing_variables
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.python import (
-    OVERRIDE_VARIABLE,
     SETTINGS_MODULE,
-    WHITENOISE_VARIABLE,
-    lacks_static_file_server,
     read_code,
 )
-from swarmbus.features.applications.detection.python_imports import find_missing_package
+from swarmbus.features.applications.detection.python_packages import find_missing_package
 
 _VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 _SELECTS_SETTINGS: Final = re.compile(rf"""(?:{_VARIABLE}=|--settings[= ])["']?([\w.]+)""")
-_MISSING_VARIABLE: Final = re.compile(
-    r"(?m)^[\w.]*(?:KeyError: '|: Set the |UndefinedValueError: |: Environment variable [\"']|: The (?=SECRET_KEY setting))"
-    r"([A-Z][A-Z0-9_]{1,99})\b"
-)
-"""Matches the errors of ``os.environ``, django-environ, python-decouple, environs, and Django itself."""
 _MISSING_MODULE: Final = re.compile(r"No module named '(\w+)")
 _PRODUCTION_SETTINGS: Final = re.compile(r"((?:\w+/)*(?:settings[/_]prod(?:uction)?|prod(?:uction)?_settings))\.py")
-_MEDIA_ROUTE: Final = re.compile(r"\bstatic\(\s*(?:settings\.)?MEDIA_URL")
 _SKIPPED: Final = (
     "Unknown command: 'collectstatic'",
     "STATIC_ROOT is not set",
@@ -78,7 +70,7 @@ def list_django_commands(
 
     ``suggest_package`` returns the remedy for a missing module, or an empty string.
     """
-    script = _find_manage_script(request, packages)
+    script = find_manage_script(request) if any(packages.glob("[Dd]jango-*.dist-info")) else None
     if script is None or request.is_set("DISABLE_COLLECTSTATIC") or "collectstatic" in request.command:
         return
     prefix = f"cd {shlex.quote(str(script.parent))} && " if script.parent.name else ""
@@ -101,28 +93,9 @@ def list_django_commands(
         yield replace(create_command(f"{_VARIABLE}={served} "), fallback=create_command(""))
 
 
-def warn_about_static_files(request: BuildRequest, packages: Path) -> Iterator[str]:
-    """Yield a warning if nothing in a Django project seems to serve its static files or its uploads."""
-    if _find_manage_script(request, packages) is None:
-        return
-    routes = (name for name in request.files if name.endswith("urls.py"))
-    if "DEBUG" in request.env.get(OVERRIDE_VARIABLE, "") and any(
-        _MEDIA_ROUTE.search(read_code(request.directory / name)) for name in routes
-    ):
-        yield (
-            "static() in urls.py serves uploaded files only in debug mode, so their links return 404\n  hint: add a "
-            "route for MEDIA_URL that doesn't depend on DEBUG, or use remote storage"
-        )
-    if WHITENOISE_VARIABLE not in request.env and lacks_static_file_server(request.directory, request.files):
-        yield (
-            "Django doesn't serve static files in production, so pages may lack their styles\n  hint: to serve them with "
-            "WhiteNoise, " + format_env_hint(f"{WHITENOISE_VARIABLE}=1", has_failed=False)
-        )
-
-
-def _find_manage_script(request: BuildRequest, packages: Path) -> PurePosixPath | None:
+def find_manage_script(request: BuildRequest) -> PurePosixPath | None:
     scripts = [path for name in request.files if (path := PurePosixPath(name)).name == "manage.py"]
-    if not scripts or not any(packages.glob("[Dd]jango-*.dist-info")):
+    if not scripts:
         return None
     script = min(scripts, key=lambda each: len(each.parts))
     return script if "django" in (request.directory / script).read_text(errors="replace").lower() else None
@@ -155,15 +128,16 @@ def _diagnose_failure(
     production: Sequence[str], served: str, suggest_package: Callable[[str], str], output: str
 ) -> list[str]:
     remedies = []
-    is_development = re.search(r"dev|local", served.rpartition(".")[2]) or _MISSING_MODULE.search(output)
-    if production and served not in production and is_development:
+    if production and served not in production and _MISSING_MODULE.search(output):
         remedies.append("to use the production settings, " + format_env_hint(f"{_VARIABLE}={production[0]}"))
-    if names := _MISSING_VARIABLE.findall(output):
+    if names := find_missing_variables(output):
         value = '"$(openssl rand -hex 32)"' if re.fullmatch(r"(DJANGO_)?SECRET_KEY", names[-1]) else "VALUE"
         remedies.append(f"the settings need {names[-1]}: " + format_env_hint(f"{names[-1]}={value}"))
     elif (modules := _MISSING_MODULE.findall(output)) and (remedy := suggest_package(modules[-1])):
         remedies.append(remedy)
-    # The server would fail on the same import, and the deployment suggests other packages.
-    if not find_missing_package(output) and "ImportError: cannot import name" not in output:
+    # Any other error is in the project's startup, so the server would have it too.
+    if re.search(
+        rf"in execute_if_local|CommandError|SystemCheckError|OperationalError|PermissionError|{PLACEHOLDER}", output
+    ):
         remedies.append("to skip this step, " + format_env_hint("DISABLE_COLLECTSTATIC=1"))
-    return remedies
+    return remedies if remedies or find_missing_package(output) else [UNKNOWN_CAUSE]

@@ -15,7 +15,7 @@ from packaging.utils import canonicalize_name
 from swarmbus.features.applications.builders.python.requirements_file import parse_requirement
 from swarmbus.features.applications.builders.python.unusable_packages import UnusablePackage
 from swarmbus.features.applications.core.build_hints import format_env_hint
-from swarmbus.features.applications.detection.python_imports import KNOWN_PACKAGES
+from swarmbus.features.applications.detection.python_packages import KNOWN_PACKAGES
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
 

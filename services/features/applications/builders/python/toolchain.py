@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.python.distributions import get_host_architecture
-from swarmbus.features.applications.builders.python.django import list_django_commands, warn_about_static_files
+from swarmbus.features.applications.builders.python.django import list_django_commands
 from swarmbus.features.applications.builders.python.drivers import list_driver_needs
 from swarmbus.features.applications.builders.python.extras import (
     EXTRAS_VARIABLE,
@@ -43,7 +43,6 @@ from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
-from swarmbus.features.applications.detection.production_checks import warn_about_debug_mode
 from swarmbus.features.applications.detection.static_site import detect_mkdocs_site
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.status.health_summary import format_count
@@ -139,9 +138,6 @@ def _build_with_extras(
         warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
         warnings += tuple(_warn_about_package_versions(resolver))
         advice = () if resolver.date else tuple(_warn_about_unpinned_packages(resolver, target))
-    tokens = list_command_tokens(request.directory, request.start_commands)
-    warnings += tuple(warn_about_debug_mode(request.directory, tokens))
-    warnings += tuple(warn_about_static_files(request, packages))
     if EXTRAS_VARIABLE not in request.env:
         warnings += tuple(_warn_about_production_extras(selected, extras))
     source = " with ".join(filter(None, (file.name if file else "", ", ".join(each.name for each in selected))))

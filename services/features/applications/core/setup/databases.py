@@ -138,7 +138,7 @@ def _leave_to_user(item: SetupItem, need: DatabaseNeed, state: AppState) -> Setu
     address = next(iter(list_address_variables(need)), _USUAL_ADDRESSES[need.kind][0])
     keep = format_env_command(state.name, {address: "VALUE"})
     warning = (
-        f"{state.name} may be using the database at the default address in its source, and another one would not "
+        f"{state.name} may be using a database at a default address in its source, and another one would not "
         f"have that data; to keep using it, run only `{keep}` with that address"
     )
     if not item.remedy:

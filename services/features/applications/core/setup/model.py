@@ -100,8 +100,6 @@ class SetupPlan(NamedTuple):
     items: tuple[SetupItem, ...] = ()
     notes: tuple[str, ...] = ()
     """Lines about things that the application can do without."""
-    closing_notes: tuple[str, ...] = ()
-    """The notes that the deployment repeats at its end."""
 
 
 def format_env_command(app: str, values: Mapping[str, str]) -> str:

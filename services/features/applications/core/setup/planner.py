@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from swarmbus.features.applications.core.fixable import Fixable
@@ -19,7 +19,6 @@ from swarmbus.features.applications.core.setup.model import (
     SetupPlan,
     format_env_command,
 )
-from swarmbus.features.applications.core.setup.placeholders import RANDOM, find_placeholder
 from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.model import (
     AppNeeds,
@@ -30,7 +29,7 @@ from swarmbus.features.applications.detection.needs.model import (
 )
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
-from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL, PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 
@@ -39,8 +38,6 @@ VARIABLES_MAX: Final = 100
 """The number of needed variables that are considered."""
 _NAMES_MAX: Final = 8
 _ASSIGNED_BY_CLUSTER: Final = frozenset({"PORT"})
-_HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME", "MAIN_SITE_HOSTS"})
-"""The variables that are compared with the whole Host header, as Flask does."""
 _OVERRIDDEN: Final = {"DEBUG": Fixable.DEBUG, "SECRET_KEY": Fixable.KEY, "ALLOWED_HOSTS": Fixable.HOST}
 _GENERATORS: Final = {"": "openssl rand -hex 32", FERNET: "openssl rand -base64 32 | tr +/ -_"}
 
@@ -51,8 +48,6 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     required = {each.name for each in variables if each.is_required}
     databases = plan_databases(needs, manifest.databases, required, state)
     variables = [each for each in variables if each.name not in databases.variables]
-    if state.has_worked or state.has_stack_file or not state.is_native:  # Its port may be reachable as it is.
-        variables = [each for each in variables if each.name not in {FIXED_PORT, LISTEN_ON_ALL}]
     declared = set() if state.has_worked else {each.name for each in manifest.needs}
     wanted = [x for x in variables if x.is_required or (x.name in declared and x.role is not VariableRole.OTHER)]
     has_old_data = not state.has_worked and (state.has_volumes or any(each.is_own for each in state.databases))
@@ -63,23 +58,38 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     has_database = databases.uses_server or has_chosen_file or bool(files) or state.has_unsaved_data
     items = (
         *databases.items,
-        *(item._replace(fixes=_list_fixes(need)) for need, item in planned if item is not None),
-        *_plan_migration(needs.migration, state, has_own_data=databases.is_own),
+        *(
+            item._replace(fixes=_list_fixes(need)) if need.is_automatic else item._replace(values={}, secrets={})
+            for need, item in planned
+            if item is not None
+        ),
+        *_plan_migration(
+            needs.migration if databases.uses_server or files else None, state, has_own_data=databases.is_own
+        ),
         *_plan_storage(files, _select_data_paths(needs.data_paths, state, has_database=has_database), state),
         *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
     )
     notes = databases.notes if items or not state.has_worked else []
     if items and (optional := [each.name for each in variables if each not in wanted]):
         notes.append(f"optional variables: {_format_names(optional)}")
-    if unreal := [name for name, value in state.environment.items() if value.startswith(RANDOM)]:
+    if unreal := [name for name, value in state.environment.items() if value.startswith("unset-")]:  # From 0.4.0.
         notes.append(f"warning: placeholders to replace with `swarmctl env set`: {_format_names(unreal)}")
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
-    return SetupPlan(
-        tuple(sorted(items, key=lambda each: not each.is_urgent)),
-        (*notes, *(f"warning: {each}" for each in (*needs.warnings, *needs.vulnerabilities))),
-        tuple(f"warning: {each}" for each in needs.vulnerabilities),
+    notes += (f"warning: {each}" for each in needs.warnings if PERSISTENT_PATHS not in state.environment)
+    return SetupPlan(tuple(sorted(items, key=lambda each: not each.is_urgent)), tuple(notes))
+
+
+def limit_to_offered(needs: AppNeeds, offered: Collection[str]) -> AppNeeds:
+    """Return a working application's needs. A setup provides only those that its last deployment offered."""
+    kinds = {kind for kind, problem in FIXABLE_DATABASES.items() if problem in offered}
+    return needs._replace(
+        variables=tuple(
+            x._replace(is_automatic=bool(offered) and {*_list_fixes(x)} <= {*offered}) for x in needs.variables
+        ),
+        migration=needs.migration and needs.migration._replace(is_automatic=bool(offered)),
+        remote_kinds=tuple(each for each in needs.remote_kinds if each not in kinds),
     )
 
 
@@ -101,7 +111,7 @@ def _list_fixes(need: VariableNeed) -> tuple[Fixable, ...]:
     if need.name == OVERRIDE_VARIABLE:
         return tuple(problem for name, problem in _OVERRIDDEN.items() if name in need.value.split(","))
     if need.role is VariableRole.PRODUCTION:
-        return () if need.name in {WHITENOISE_VARIABLE, FIXED_PORT, LISTEN_ON_ALL} else (Fixable.DEBUG,)
+        return () if need.name == WHITENOISE_VARIABLE else (Fixable.DEBUG,)
     if need.role is VariableRole.SECRET:
         return (Fixable.KEY,) if "SECRET" in need.name else ()
     return (Fixable.HOST,)
@@ -147,14 +157,12 @@ def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, ha
     if need.role is VariableRole.PRODUCTION:
         values = {name: need.value}
         reason = f"{need.source} needs it in production"
-        item = SetupItem(name, reason, format_env_command(state.name, values), warning=need.warning)
-        return item._replace(values=values, is_declared=is_declared) if need.is_automatic else item
+        return SetupItem(name, reason, format_env_command(state.name, values), values, is_declared=is_declared)
     if need.role is not VariableRole.HOST or not state.host:
         return None
     template = need.value or "{host}"
-    has_port = "{url}" in template or name in _HOSTS_WITH_PORT
-    host = state.url.split("/")[2] if name in _HOSTS_WITH_PORT else state.host
-    values = {name: template.replace("{host}", host).replace("{url}", state.url)}
+    has_port = "{url}" in template
+    values = {name: template.replace("{host}", state.host).replace("{url}", state.url)}
     command = format_env_command(state.name, values)
     if has_port and state.chosen_port:
         # The command would be outdated as soon as a deployment without that port gets another one.
@@ -170,35 +178,15 @@ def _describe_lost_key(names: str) -> str:
 
 
 def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[SetupItem]:
-    """Yield the variables that only the user knows. Those of other services get a command that does without them."""
-    found = {each.name: value for each in needs if (value := find_placeholder(each.name)) is not None}
-    if own := [each for each in needs if each.name not in found]:
-        yield SetupItem(
-            *_describe_unknown(own),
-            format_env_command(state.name, {each.name: "VALUE" for each in own}),
-            has_placeholder=True,
-        )
-    if not found:
-        return
-    values = {name: value for name, value in found.items() if value != RANDOM}
-    keys = {name: value for name, value in found.items() if value == RANDOM}
-    words = (format_env_command(state.name, values), *(f'{x}="{RANDOM}$({_GENERATORS[""]})"' for x in keys))
-    subject, reason = _describe_unknown([each for each in needs if each.name in found])
-    warning = f"the features that use {_format_names(list(found))} won't work until you replace the placeholders"
-    item = SetupItem(subject, reason, " ".join(words), warning=warning)
-    # A site that has users must not lose a feature to a setup that runs with every deployment.
-    yield item if state.has_worked else item._replace(values=values, secrets=keys)
+    """Yield one item for the variables that only the user knows."""
+    if values := {each.name: "VALUE" for each in needs}:
+        reason = f"required by {', '.join(dict.fromkeys(each.source for each in needs))}"
+        yield SetupItem(", ".join(values), reason, format_env_command(state.name, values), has_placeholder=True)
 
 
 def _format_names(names: Sequence[str]) -> str:
     more = f", and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
     return ", ".join(names[:_NAMES_MAX]) + more
-
-
-def _describe_unknown(needs: Sequence[VariableNeed]) -> tuple[str, str]:
-    sources = [*dict.fromkeys(each.source for each in needs)]
-    reason = f"required by {', '.join(sources[:2])}{' and other files' if sources[2:] else ''}"
-    return ", ".join(each.name for each in needs), reason
 
 
 def _plan_migration(migration: Migration | None, state: AppState, *, has_own_data: bool) -> Iterator[SetupItem]:
@@ -217,8 +205,8 @@ def _plan_migration(migration: Migration | None, state: AppState, *, has_own_dat
         item = SetupItem(
             "a migration", migration.source, format_env_command(state.name, values), values, needs_deployment=True
         )
-        if migration.warning:
-            item = item._replace(values={}, warning=migration.warning)
+        if not migration.is_automatic:
+            item = item._replace(values={})
         if state.is_preview and not has_own_data:
             warning = "this preview may use another deployment's database, which the migration would change"
             item = item._replace(values={}, warning=warning)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
 from typing import Final
 
-from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
+from swarmbus.features.releases.interface.attachments import DatabaseNeed
 
 DESTRUCTIVE_TERMS: Final = (
     r"reset|force|fresh|refresh|drop\w*|down|downgrade|zero|undo|redo|revert|rollback|seed\w*|loaddata|truncate|wipe"
@@ -33,12 +32,3 @@ def has_remote_url(text: str) -> bool:
 
 def list_address_variables(need: DatabaseNeed) -> list[str]:
     return [name for name, text in need.variables.items() if "{url}" in text or "{host}" in text]
-
-
-def list_remote_kinds(databases: Iterable[DatabaseNeed], defaults: Mapping[str, str]) -> tuple[DatabaseKind, ...]:
-    """Return the kinds of the databases for which a variable's default names another computer."""
-    return tuple(
-        need.kind
-        for need in databases
-        if any(is_remote_address(defaults.get(name, "")) for name in list_address_variables(need))
-    )

@@ -1,61 +1,86 @@
-"""Combines the needs that each language's source files show."""
+"""Derives an application's needs from its dependency lists, its example variable files, and its Dockerfile."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Final
 
+from swarmbus.features.applications.detection.command_tokens import list_command_lines
 from swarmbus.features.applications.detection.needs.data_paths import list_image_volumes
+from swarmbus.features.applications.detection.needs.dependencies import read_dependencies
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
-from swarmbus.features.applications.detection.needs.fixed_addresses import (
-    warn_about_fixed_addresses,
-    warn_about_fixed_port,
+from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableRole
+from swarmbus.features.applications.detection.needs.source_text import read_source_text
+from swarmbus.features.applications.detection.needs.variable_names import classify_variable, map_database_variables
+from swarmbus.features.applications.detection.node import read_node_package
+from swarmbus.features.applications.detection.static_site import is_static_site
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
+
+_DRIVERS: Final = {
+    DatabaseKind.POSTGRES: r"psycopg.*|asyncpg|pg8000|pg|pg-promise|(?:.*/)?postgres(?:ql)?|jackc/pgx|lib/pq",
+    DatabaseKind.MYSQL: r"(?:py|aio|.*/)?mysql(?:2|client|-connector-python)?|mariadb",
+    DatabaseKind.MONGODB: r"(?:flask-)?pymongo|motor|mongo(?:db|ose|engine|-driver)",
+    DatabaseKind.REDIS: r"(?:io|django-|channels-|.*/|.*/go-)?redis|(?:django-)?rq|bull(?:mq)?",
+}
+_SELECTOR: Final = re.compile(r"(?:DB|DATABASE)_(?:CLIENT|TYPE|DIALECT)")
+_LIBRARY_VARIABLES: Final = {
+    "next-auth": ("NEXTAUTH_SECRET", "NEXTAUTH_URL"),
+    "better-auth": ("BETTER_AUTH_SECRET", "BETTER_AUTH_URL"),
+    "express-session": ("SESSION_SECRET",),
+    "@sveltejs/kit": ("ORIGIN",),
+}
+_MIGRATION_TOOLS: Final = (
+    ("django", "manage.py", "python manage.py migrate --noinput"),
+    ("flask-migrate", "migrations/env.py", "python -m flask db upgrade"),
+    ("alembic", "alembic.ini", "python -m alembic upgrade head"),
+    ("prisma", "prisma/migrations", "prisma migrate deploy"),
+    ("knex", "knexfile.*", "knex migrate:latest"),
+    ("sequelize-cli", "migrations", "sequelize db:migrate"),
+    ("drizzle-kit", "drizzle/meta", "drizzle-kit migrate"),
 )
-from swarmbus.features.applications.detection.needs.go import detect_go_needs
-from swarmbus.features.applications.detection.needs.model import UNKNOWN_SITE, AppNeeds, Site, VariableNeed
-from swarmbus.features.applications.detection.needs.node import detect_node_needs
-from swarmbus.features.applications.detection.needs.python import detect_python_needs
-from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
-from swarmbus.features.applications.detection.needs.variable_reads import has_address
-from swarmbus.features.releases.interface.attachments import DatabaseNeed
+"""For each tool: its package, the path that shows that it is set up, and its command."""
 
 
-def detect_needs(
-    directory: Path, processes: Mapping[str, str], env: Mapping[str, str], site: Site = UNKNOWN_SITE
-) -> AppNeeds:
-    """Return an application's needs, whether or not ``env`` already meets them. Its code is parsed, never run.
+def detect_needs(directory: Path, processes: Mapping[str, str], *, is_image: bool = False) -> AppNeeds:
+    """Return what an application declares, given the command of each process. Its source code isn't read."""
+    if processes and is_static_site(processes.values()):
+        return AppNeeds()
+    entered = re.match(r"cd (\w[\w/@-]*) && ", processes.get("web", ""))
+    root, prefix = (directory / entered[1], entered[0]) if entered else (directory, "")
+    package = read_node_package(root)
+    packages = read_dependencies(directory, None) | read_dependencies(root, package)
+    if provider := re.search(
+        r'datasource [^}]{0,500}provider *= *"(\w+)', read_source_text(root / "prisma/schema.prisma")
+    ):
+        packages[provider[1]] = "prisma/schema.prisma"
+    tools, examples = {*packages, *(package.dev_dependencies if package else ())}, list_example_variables(directory)
+    databases = tuple(_list_databases(packages, [each.name for each in examples]))
+    variables = [each._replace(is_required=each.role is not VariableRole.OTHER) for each in examples]
+    variables += (classify_variable(name, x) for x, names in _LIBRARY_VARIABLES.items() if x in tools for name in names)
+    started = "\n".join(list_command_lines(root, processes.values(), [package.scripts] if package else []))
+    migration = None
+    for tool, path, command in (
+        () if re.search(r"migrat|\b(?:db|alembic) (?:upgrade|push)", started) else _MIGRATION_TOOLS
+    ):
+        if tool in tools and any(root.glob(path)) and not migration:
+            app = re.search(r"\b[a-z_][\w.]*:[a-z_]\w*", processes.get("web", "")) if tool == "flask-migrate" else None
+            migration = Migration(prefix + (f"FLASK_APP={shlex.quote(app[0])} " if app else "") + command, path)
+    volumes, warnings = list_image_volumes(directory, is_image=is_image)
+    kinds = tuple(each.kind for each in databases)
+    return AppNeeds(databases, tuple(variables), migration, (), tuple(warnings), kinds, tuple(volumes))
 
-    ``processes`` has the command of each process. ``env`` selects among alternatives, such as settings modules, so a
-    ``PRODUCTION`` variable is omitted if ``env`` has already made that choice.
-    """
-    # Alongside a server in another language, package.json usually only builds the assets.
-    found = detect_python_needs(directory, processes, env, site)
-    if found is None:
-        found = detect_go_needs(directory, processes, env)
-        if found == AppNeeds():
-            found = detect_node_needs(directory, processes, env)
-    examples = list_example_variables(directory)
-    databases = tuple(_complete_variables(each, examples) for each in found.databases)
-    known = {each.name for each in found.variables}.union(*(each.variables for each in databases))
-    variables = (*found.variables, *(each for each in examples if each.name not in known))
-    volumes, warnings = list_image_volumes(directory, is_image=site.is_image)
-    fixed = list(warn_about_fixed_addresses(directory, found.databases))
-    fixed += () if site.is_image else warn_about_fixed_port(directory, databases)
-    return found._replace(
-        databases=databases,
-        variables=variables,
-        data_paths=(*(() if site.is_image else found.data_paths), *volumes),
-        warnings=(*found.warnings, *fixed, *(() if "PERSISTENT_PATHS" in env else warnings)),
-    )
 
-
-def _complete_variables(database: DatabaseNeed, examples: Sequence[VariableNeed]) -> DatabaseNeed:
-    listed = map_database_variables(database.kind, (each.name for each in examples))
-    mapped = "".join(database.variables.values())
-    if has_address(database):
-        parts = () if "{url}" in mapped else ("{user}", "{password}", "{name}", "{port}")
-        listed = {name: each for name, each in listed.items() if each in parts and each not in mapped}
-    database = database._replace(variables={**listed, **database.variables})
-    if has_address(database) or database.is_optional:
-        return database
-    return database._replace(source=f"{database.source}; no variable for its address was found in the code")
+def _list_databases(packages: Mapping[str, str], names: Sequence[str]) -> Iterator[DatabaseNeed]:
+    """Yield the main database and Redis. One that has an alternative is optional, unless ``names`` has its address."""
+    drivers = {kind: each for kind, pattern in _DRIVERS.items() for each in packages if re.fullmatch(pattern, each)}
+    for kind in (each for index, each in enumerate(drivers) if not index or each is DatabaseKind.REDIS):
+        variables = map_database_variables(kind, names)
+        has_alternative = kind is DatabaseKind.REDIS or any("sqlite" in each for each in packages)
+        has_alternative |= kind is not DatabaseKind.POSTGRES and any("sqlalchemy" in each for each in packages)
+        if variables and kind is not DatabaseKind.REDIS:
+            variables |= dict.fromkeys(filter(_SELECTOR.fullmatch, names), kind.value)
+        source = f"{drivers[kind]} in {packages[drivers[kind]]}"
+        yield DatabaseNeed(kind, source, variables, is_optional=has_alternative and not variables)

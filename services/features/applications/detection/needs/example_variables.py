@@ -1,4 +1,4 @@
-"""Lists the variables in files such as ``.env.example``. Their values are for development, so they are never used."""
+"""Lists the variables in files such as ``.env.example``. Their values are for development, so no setup applies them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ import re
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.detection.needs.model import VariableNeed
+from swarmbus.features.applications.detection.needs.model import VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.source_text import is_inside, read_source_text
-from swarmbus.features.applications.detection.needs.variable_names import classify_variable, is_variable_name
+from swarmbus.features.applications.detection.needs.variable_names import (
+    classify_variable,
+    find_database_field,
+    is_variable_name,
+)
 
 VARIABLES_MAX: Final = 200
 _DIRECTORIES: Final = ("", ".env", ".envs", "env", "docker", "config", "deploy")
@@ -18,6 +22,10 @@ _ENV_TERMS: Final = frozenset({"env", "envs", "envrc", "dotenv", "flaskenv"})
 _OTHER_TERMS: Final = frozenset({"test", "testing", "ci", "e2e", "js", "mjs", "ts", "py", "go", "json", "yml", "yaml"})
 _ASSIGNMENT: Final = re.compile(r"(?m)^[ \t]*(?:export[ \t]+)?([A-Z][A-Z0-9_]+)[ \t]*=")
 _MULTILINE_VALUE: Final = re.compile(r"""=[ \t]*(?:"[^"]*"|'[^']*')""")
+_PLAIN_SETTING: Final = re.compile(r"""(?m)^([A-Z][A-Z0-9_]+)=["']?(?!localhost|127\.)([\w.@-]{1,30})["']?$""")
+_UNSUITED: Final = re.compile(
+    r"KEY|SECRET|PASS|PWD|SALT|TOKEN$|PORT$|DEBUG|ENV|DB_|DATABASE|^PG|^LD_|PYTHON|COMMAND|PATH"
+)
 
 
 def list_example_variables(directory: Path) -> tuple[VariableNeed, ...]:
@@ -29,6 +37,15 @@ def list_example_variables(directory: Path) -> tuple[VariableNeed, ...]:
             if name not in found and len(found) < VARIABLES_MAX and is_variable_name(name):
                 found[name] = classify_variable(name, path, is_required=False)
     return tuple(found.values())
+
+
+def read_example_settings(directory: Path) -> dict[str, str]:
+    """Return the short example values, except for credentials, ports, debug switches, and database settings."""
+    found = (
+        x for path in _list_example_files(directory) for x in _PLAIN_SETTING.findall(read_source_text(directory / path))
+    )
+    names = {each.name for each in list_example_variables(directory) if each.role is VariableRole.OTHER}
+    return {x: value for x, value in found if x in names and not _UNSUITED.search(x) and not find_database_field(x)}
 
 
 def _list_example_files(directory: Path) -> list[str]:

@@ -25,7 +25,6 @@ _SECRET_NOUN: Final = re.compile(r"SECRET|(?:^|_)SALT$|(?:JWT|SESSION|COOKIE|CSR
 _CREDENTIAL: Final = re.compile(r"ACCESS_KEY|^(?:ACCESS|USER|ADMIN)_SECRET|^(?:PASSWORD_)?SALT$")
 """Matches names of only generic terms that still need a specific value, such as S3's key or a bcrypt cost."""
 _PREFIXED_SECRET: Final = re.compile(r"\w+_(?:(?:SESSION|COOKIE|CSRF)_SECRET(?:_KEY)?|DJANGO_SECRET_KEY)")
-_STRAPI_SECRETS: Final = frozenset({"APP_KEYS", "API_TOKEN_SALT", "TRANSFER_TOKEN_SALT"})
 _PUBLIC_PREFIX: Final = r"(?:(?:NEXT_|NUXT_)?PUBLIC_|VITE_|DJANGO_)?"
 _SITE: Final = r"(?:APP|APPLICATION|SITE|WEBSITE|WEB|WEBAPP|BASE|ROOT|PUBLIC|EXTERNAL|CANONICAL|SERVER|HOST|DOMAIN)"
 _URL_VARIABLE: Final = re.compile(
@@ -89,7 +88,7 @@ def is_generated_secret(name: str) -> bool:
     """Return whether any long random value works for a variable. This is false for a third party's credential."""
     name = name.upper()
     name = re.sub(r"(?:CONFIRM|VERIFY)_EMAIL|EMAIL_VERIFICATION", "CONFIRM", name)
-    if name in _STRAPI_SECRETS or _PREFIXED_SECRET.fullmatch(name):
+    if _PREFIXED_SECRET.fullmatch(name):
         return "PUBLIC" not in name
     return (
         _OWN_SECRET_TERMS.issuperset(name.split("_"))

@@ -10,9 +10,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.builders.python.package_changes import format_changes_assignment
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
-from swarmbus.features.applications.core.build_hints import format_env_hint, format_retry_command
+from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.detection import list_nested_applications, list_start_commands
 from swarmbus.features.applications.detection.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
@@ -21,7 +20,6 @@ from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.other_languages import OtherLanguage, find_other_language
 from swarmbus.features.applications.detection.procfile import PROCFILE, WEB, read_build_command, read_procfile_processes
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES, find_supplied_servers
-from swarmbus.features.applications.detection.python_imports import list_imported_packages
 from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files
 from swarmbus.features.applications.detection.static_site import MKDOCS, SERVE
 from swarmbus.features.applications.workflows.source.stack_files import (
@@ -152,10 +150,6 @@ def _build_other_language_error(
 def _build_missing_requirements_error(directory: Path, framework: str) -> InvalidArgument:
     nested = [each for each in find_source_files(directory, ".txt") if each.name.startswith("requirements")]
     content = f"the line `-r {nested[0]}`" if nested else f"one line for each package, such as `{framework.lower()}`"
-    packages, unknown = list_imported_packages(directory)
-    if assignment := format_changes_assignment({}, packages):
-        content += f"\n    or, to install those that the code imports, {format_env_hint(assignment)}"
-        content += f"\n    the list lacks the packages that provide {', '.join(unknown)[:200]}" if unknown else ""
     return InvalidArgument.at(
         str(directory.absolute()),
         f"detected {framework}, but this directory has no file that lists the Python dependencies",

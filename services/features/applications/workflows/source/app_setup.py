@@ -13,8 +13,6 @@ import asyncio
 import base64
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import UTC, date, datetime
-from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,28 +21,26 @@ from msgspec.structs import replace
 from swarmbus.features.applications.builders.packaging import mask_variables
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import AppState, DeployCommands, SetupItem, SetupPlan
-from swarmbus.features.applications.core.setup.old_packages import format_date_hint, may_be_package_change
-from swarmbus.features.applications.core.setup.placeholders import RANDOM
-from swarmbus.features.applications.core.setup.planner import FERNET, list_offered, plan_setup
+from swarmbus.features.applications.core.setup.planner import FERNET, limit_to_offered, list_offered, plan_setup
 from swarmbus.features.applications.core.setup.text import format_items, format_reminder
 from swarmbus.features.applications.detection.needs.detection import detect_needs
-from swarmbus.features.applications.detection.needs.model import Site
+from swarmbus.features.applications.detection.needs.example_variables import read_example_settings
+from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.procfile import extract_shell_line
-from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.unsaved_databases import search_services
 from swarmbus.features.applications.workflows.environment import check_variables
+from swarmbus.features.applications.workflows.source.django_settings import fetch_django_needs
+from swarmbus.features.applications.workflows.source.failure_hints import format_failure_hint
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption
-from swarmbus.features.applications.workflows.source.package_hints import (
-    PythonSource,
-    find_package_date,
-    format_missing_package_hint,
-    list_python_sources,
+from swarmbus.features.applications.workflows.source.setup_state import (
+    collect_environment,
+    fetch_app_state,
+    fetch_last_offer,
 )
-from swarmbus.features.applications.workflows.source.setup_state import collect_environment, fetch_app_state
 from swarmbus.features.releases.interface.deploying import DeployOptions, SourceDeploySettings
 from swarmbus.features.releases.interface.planning import DeploymentPlan, StackState, load_setup_provider
 from swarmbus.features.releases.interface.stacks import admit_plan, with_expiry
-from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
@@ -72,8 +68,7 @@ class SetupOffer:
     """The offer of one deployment.
 
     ``is_accepted`` is the user's answer in advance. ``ask`` returns the answer to a question, if a user is present.
-    ``command`` repeats the deployment, and accepts the offer. ``suggests_packages`` is set if the caller prints
-    ``format_package_hint``.
+    ``command`` repeats the deployment, and accepts the offer.
     """
 
     def __init__(
@@ -82,9 +77,7 @@ class SetupOffer:
         is_accepted: bool = False,
         ask: Callable[[str], bool] | None = None,
         commands: DeployCommands = DeployCommands(),
-        suggests_packages: bool = False,
     ) -> None:
-        self._suggests_packages = suggests_packages
         self._is_accepted = is_accepted
         self._ask = ask
         self._commands = commands
@@ -92,8 +85,8 @@ class SetupOffer:
         self._missing: Sequence[SetupItem] = ()
         self._closing_notes: Sequence[str] = ()
         self._can_keep_files = False
-        self._package_date: date | None = None
-        self._sources: Sequence[PythonSource] = ()
+        self._approved: Mapping[str, str] | None = None
+        self._examples: Mapping[str, str] = {}
         self.planned_steps: tuple[ObjectDeployStep, ...] = ()
         """After a dry run, the changes that the setup would make before the deployment."""
 
@@ -101,10 +94,6 @@ class SetupOffer:
     def offered(self) -> tuple[str, ...]:
         """The problems that the reminder's command fixes. There are none once the user has accepted the offer."""
         return list_offered(self._missing, can_keep_files=self._can_keep_files)
-
-    @property
-    def has_package_hint(self) -> bool:
-        return self._package_date is not None
 
     def add_closing_notes(self, lines: Iterable[str]) -> None:
         self._closing_notes = (*self._closing_notes, *lines)
@@ -116,24 +105,13 @@ class SetupOffer:
 
     def format_next_command(self) -> str:
         """Return the command that repeats this deployment, and accepts the offer if it is open."""
-        is_offered = any(each.is_automatic for each in self._missing)
+        is_offered = self._is_accepted or any(each.is_automatic for each in self._missing)
         return self._commands.with_setup if is_offered else self._commands.without_setup
 
-    def format_package_hint(self, errors: Iterable[SwarmError]) -> str:
-        """Return the command that selects other Python packages, or an empty string if it wouldn't fix the errors."""
-        texts = ["\n".join((str(each), *getattr(each, "__notes__", ()))) for each in errors]
-        for source, text in product(self._sources, texts):
-            if hint := format_missing_package_hint(source, text, self._app, self.format_next_command()):
-                return hint
-        if self._package_date and any(may_be_package_change(x, lacks_setup=bool(self._missing)) for x in texts):
-            return format_date_hint(self._app, self._package_date, self.format_next_command())
-        return ""
-
-    def _inspect_packages(self, app: LoadedApp, env: Mapping[str, str], now: float) -> None:
-        folders = (each.folder for each in app.file.builds.values() if each.folder)
-        self._sources = list_python_sources(folders, list(app.programs.values()), env)
-        days = (find_package_date(each, datetime.fromtimestamp(now, UTC).date()) for each in self._sources)
-        self._package_date = next(filter(None, days), None)
+    def format_failure_hint(self, errors: Iterable[SwarmError]) -> str:
+        """Return the command that provides a package or a variable that the errors name, or an empty string."""
+        text = "\n".join(line for each in errors for line in (str(each), *getattr(each, "__notes__", ())))
+        return format_failure_hint(text, self._app, self._approved, self._examples, self.format_next_command())
 
     async def run(
         self, context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_dry_run: bool = False
@@ -141,12 +119,14 @@ class SetupOffer:
         """Print what the application lacks, and provide what is accepted. Return whether anything was stored."""
         note, self._app = context.output.print_to_stderr, app.file.name
         try:
-            plan, stack, port = await _plan(context, directory, app, options)
-            if self._suggests_packages:
-                # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
-                stored, is_operator = stack.variables, await context.is_operator()
-                env = mask_variables(stored.environment, stored.unapproved, is_operator=is_operator)
-                await asyncio.to_thread(self._inspect_packages, app, env, context.clock.wall())
+            plan, stack, port = await _plan(context, directory, app, options, is_accepted=self._is_accepted)
+            # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
+            stored, is_operator = stack.variables, await context.is_operator()
+            if any(each.folder for each in app.file.builds.values()):
+                self._approved = mask_variables(stored.environment, stored.unapproved, is_operator=is_operator)
+            examples = await asyncio.to_thread(read_example_settings, directory)
+            known = collect_environment(app.file, stack, app.programs)
+            self._examples = {name: value for name, value in examples.items() if name not in known}
             if stack.variables.unapproved and await context.get_role() is UserRole.ADMIN:
                 plan = plan._replace(items=tuple(_without_approval(each, stack.variables) for each in plan.items))
         except Exception as error:  # A bug in the detection must not fail a working deployment.
@@ -155,7 +135,6 @@ class SetupOffer:
             note(f"warning: cannot check what {self._app} needs: {error}")
             return False
         self._print_plan(note, plan)
-        self._closing_notes = plan.closing_notes
         self._can_keep_files = bool(app.programs) and stack.variables.environment.get(PERSISTENT_PATHS) != ""
         offered = [each for each in plan.items if each.is_automatic]
         is_accepted = self._is_accepted
@@ -195,7 +174,7 @@ class SetupOffer:
 
 
 async def _plan(
-    context: Context, directory: Path, app: LoadedApp, options: DeployOptions
+    context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_accepted: bool
 ) -> tuple[SetupPlan, StackState, int]:
     """Return the missing items, the stack's state, and the port that they reserve, if any."""
     file, processes = app.file, [each for each in app.file.services if is_app_process(each)]
@@ -210,8 +189,8 @@ async def _plan(
     environment = collect_environment(file, stack, commands)
     manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
     source = await asyncio.to_thread(_find_source, directory, file)
-    site = Site(is_image=not any(each.folder for each in file.builds.values()))
-    needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
+    is_image = not any(each.folder for each in file.builds.values())
+    needs = await asyncio.to_thread(detect_needs, source, commands, is_image=is_image)
     # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
     found = [each for each in await search_services(context, existing) if each.task is not None]
     # These paths become a variable of the user who accepts, so an operator's service must not supply them to an admin.
@@ -220,7 +199,7 @@ async def _plan(
     }
     trusted &= {each.annotations.name for each in processes}
     unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry and each.service.name in trusted))
-    if not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
+    if is_image and not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
         return SetupPlan(), stack, 0
     base = AppState(
         file.name,
@@ -231,9 +210,15 @@ async def _plan(
         has_unsaved_data=bool(found),
     )
     state = await fetch_app_state(context, file, stack, existing, base)
-    if any(each.name == OVERRIDE_VARIABLE for each in needs.variables):  # Only these needs depend on the state.
-        site = site._replace(host=state.host, has_worked=state.has_worked)
-        needs = await asyncio.to_thread(detect_needs, source, commands, environment, site)
+    offered = await fetch_last_offer(context, file.name) if state.has_worked else ()
+    if state.has_worked and not (offered or is_accepted):
+        needs = AppNeeds(warnings=needs.warnings, data_paths=needs.data_paths)
+    else:
+        try:
+            needs = await fetch_django_needs(context, file, stack.variables, needs, state)
+        except (FailedPrecondition, InvalidArgument):  # The build reports the same error, with its remedy.
+            needs = AppNeeds()
+        needs = limit_to_offered(needs, offered) if state.has_worked else needs
     if provider := load_setup_provider():
         needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
         manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
@@ -361,4 +346,4 @@ def _without_approval(item: SetupItem, stored: AppVariables) -> SetupItem:
 
 def _generate_secret(form: str) -> str:
     key = secrets.token_bytes(SECRET_BYTES)
-    return base64.urlsafe_b64encode(key).decode() if form == FERNET else (RANDOM if form == RANDOM else "") + key.hex()
+    return base64.urlsafe_b64encode(key).decode() if form == FERNET else key.hex()

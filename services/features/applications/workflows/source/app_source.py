@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from datetime import UTC, date, datetime
 from pathlib import Path
 from time import localtime, strftime
 from typing import Final, NamedTuple
@@ -113,15 +112,6 @@ def read_commit(directory: Path) -> tuple[str, str, bool]:
     line = _run_git(directory, "log", "-1", "--no-show-signature", "--encoding=UTF-8", "--format=%H %s")
     commit, _, subject = line.partition(" ")
     return commit, subject, bool(commit and _run_git(directory, "status", "--porcelain", "--", "."))
-
-
-def find_commit_date(directory: Path, *patterns: str) -> date | None:
-    """Return the day of the last commit that changed matching files, in UTC, or None if Git doesn't track any.
-
-    In a shallow clone, the oldest commit counts as a change of every file.
-    """
-    seconds = _run_git(directory, "log", "-1", "--no-show-signature", "--format=%ct", "--", *patterns)
-    return datetime.fromtimestamp(int(seconds), UTC).date() if re.fullmatch(r"\d{1,10}", seconds) else None
 
 
 def _normalize_repository_url(url: str) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
+from swarmbus.features.applications.detection.manifests.unsupported import warn_about_unsupported_manifests
 from swarmbus.features.applications.detection.procfile import render_stack_file
 from swarmbus.features.applications.workflows.data.persistent_paths import add_persistent_paths
 from swarmbus.features.applications.workflows.source.app_detection import (
@@ -65,6 +66,8 @@ async def find_stack_file(
     found = await asyncio.to_thread(read_app_definition, directory)
     if found is not None and not found.programs:
         return found
+    for warning in warn_about_unsupported_manifests(directory):
+        context.output.print_to_stderr(warning)
     name = name or require_stack_name(directory)
     existing = () if is_offline else await list_stack_services(context, name)
     # A Procfile that already runs as native processes keeps doing so, because the nodes may have its language.
@@ -85,7 +88,7 @@ async def find_stack_file(
             found = await asyncio.to_thread(detect_app_definition, directory, no_docker, has_packages=has_packages)
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
-        stored = (await fetch_variables(context.client, name)).environment
+        stored = await fetch_variables(context.client, name)
         checked = await asyncio.to_thread(without_remote_release, directory, name, found, manifest, stored)
         found, manifest = checked
     app, declared = await asyncio.to_thread(add_declared_commands, directory, name, found, manifest, variable)

@@ -6,7 +6,6 @@ A Procfile takes precedence over both, and the variable over the manifest.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from pathlib import Path
 
 from swarmbus.features.applications.detection.manifests.commands import convert_command
@@ -20,6 +19,7 @@ from swarmbus.features.applications.workflows.source.app_detection import AppDef
 from swarmbus.features.releases.interface.attachments import DatabaseKind
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND
+from swarmbus.operations.variables_record import AppVariables
 
 
 def define_manifest_app(manifest: AppManifest) -> AppDefinition:
@@ -29,18 +29,18 @@ def define_manifest_app(manifest: AppManifest) -> AppDefinition:
 
 
 def without_remote_release(
-    directory: Path, app: str, found: AppDefinition, manifest: AppManifest, stored: Mapping[str, str]
+    directory: Path, app: str, found: AppDefinition, manifest: AppManifest, stored: AppVariables
 ) -> tuple[AppDefinition, AppManifest]:
     """Return a preview's definition and manifest, without a release line that may reach a database elsewhere."""
     if not manifest.release or RELEASE in found.programs:
         return found, manifest
-    env = {**{each.name: each.value for each in manifest.variables if each.value}, **stored}
+    env = {**{each.name: each.value for each in manifest.variables if each.value}, **stored.environment}
     hosts = [name for name, text in map_database_variables(DatabaseKind.POSTGRES, env).items() if text == "{host}"]
     is_remote = any(map(has_remote_url, (manifest.release, *env.values()))) or any(
         is_remote_address(env[name]) for name in hosts
     )
-    if not is_remote:
-        needs = detect_needs(directory / manifest.root, found.programs, env)
+    if not is_remote and not stored.requests:  # Without a database of its own, the code may have a default address.
+        needs = detect_needs(directory / manifest.root, found.programs)
         replaced = {each.kind for each in needs.databases} & {each.kind for each in manifest.databases}
         is_remote = bool({*needs.remote_kinds} - replaced - {DatabaseKind.REDIS})
     if not is_remote:

@@ -92,7 +92,6 @@ async def load_app_directory(
     scope = HintScope(
         offered=offer.offered,
         has_default_name=is_default,
-        has_package_hint=offer.has_package_hint,
         has_planned_setup=True,
         keeps_replicas=bool(app.programs),
     )

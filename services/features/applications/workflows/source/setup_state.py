@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.releases.interface.planning import StackState, load_setup_provider
 from swarmbus.features.releases.interface.stacks import has_only_failed
-from swarmbus.kit.errors import PermissionDenied, Unimplemented
+from swarmbus.kit.errors import NotFound, PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
@@ -69,6 +70,15 @@ async def fetch_app_state(
         can_create_databases=provider is not None,
     )
     return await _with_address(context, state, file, stack, existing)
+
+
+async def fetch_last_offer(context: Context, app: str) -> tuple[str, ...]:
+    """Return the problems that the last deployment offered to fix with a setup."""
+    with suppress(NotFound, PermissionDenied, Unimplemented):
+        if deployments := [each for each in await context.client.releases.list(app) if not each.is_partial]:
+            plan = (await context.client.releases.get(app, deployments[-1].number)).plan
+            return plan.hint_scope.offered if plan else ()
+    return ()
 
 
 def _has_data_mount(spec: ServiceSpec) -> bool:

@@ -1,16 +1,9 @@
-"""Infers the packages that a Python application needs but doesn't list, from its imports and its errors."""
+"""Finds the well-known Python package that an error reports as missing."""
 
 from __future__ import annotations
 
-import ast
 import re
-import sys
-from pathlib import Path
 from typing import Final
-
-from swarmbus.features.applications.detection.needs.source_text import read_source_text
-from swarmbus.features.applications.detection.python import parse_module
-from swarmbus.features.applications.detection.source_tree import find_source_files
 
 _SAME_NAMES: Final = (
     "aiofiles", "aiohttp", "aiosqlite", "alembic", "asyncpg", "bcrypt", "bleach", "boto3", "celery", "channels",
@@ -55,14 +48,6 @@ _PACKAGES: Final = {
 }
 """The package of each module. Other names are never guessed, because anyone can publish a package under them."""
 KNOWN_PACKAGES: Final = frozenset(_PACKAGES.values())
-_IMPLIED_MODULES: Final = {
-    "EmailStr": "email_validator",
-    "ImageField": "PIL",
-    "Jinja2Templates": "jinja2",
-    "OAuth2PasswordRequestForm": "python_multipart",
-    "UploadFile": "python_multipart",
-}
-"""The optional module that a framework imports for each of these classes."""
 _MISSING_MODULE: Final = re.compile(r"No module named '(\w+)'")
 _REPORTED_MODULES: Final = {
     "Error loading psycopg2": "psycopg2",
@@ -73,32 +58,6 @@ _REPORTED_MODULES: Final = {
     "Install 'email_validator'": "email_validator",
 }
 """The messages with which frameworks report a missing module."""
-
-
-def list_imported_packages(directory: Path) -> tuple[list[str], list[str]]:
-    """Return the packages that an application certainly imports, and the modules whose packages are unknown."""
-    files = find_source_files(directory, ".py")
-    modules: set[str] = set()
-    for node in (x for file in files for x in ast.walk(parse_module(read_source_text(directory / file)))):
-        if isinstance(node, ast.Import):
-            modules.update(each.name.partition(".")[0] for each in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            modules.add(node.module.partition(".")[0])
-        elif isinstance(node, ast.Assign | ast.AugAssign):
-            modules.update(_list_django_modules(node))
-        elif implied := _IMPLIED_MODULES.get(getattr(node, "attr", "") or getattr(node, "id", "")):
-            modules.add(implied)
-    modules -= {part for file in files for part in file.with_suffix("").parts} | sys.stdlib_module_names
-    return sorted(_PACKAGES[each] for each in modules & _PACKAGES.keys()), sorted(modules - _PACKAGES.keys())
-
-
-def _list_django_modules(node: ast.Assign | ast.AugAssign) -> list[str]:
-    """Return the modules that a setting such as ``INSTALLED_APPS`` names."""
-    target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-    if not getattr(target, "id", "").endswith(("_APPS", "MIDDLEWARE")):
-        return []
-    values = (each.value for each in ast.walk(node.value) if isinstance(each, ast.Constant))
-    return [name for each in values if isinstance(each, str) and (name := each.partition(".")[0]).isidentifier()]
 
 
 def find_missing_package(output: str) -> str:

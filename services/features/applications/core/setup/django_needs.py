@@ -1,0 +1,108 @@
+"""Derives a Django project's needs from the settings that it loads with trial values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+from swarmbus.features.applications.core.app_settings import OVERRIDABLE, EffectiveSettings
+from swarmbus.features.applications.detection.needs.data_risks import is_remote_address
+from swarmbus.features.applications.detection.needs.model import AppNeeds, VariableNeed, VariableRole
+from swarmbus.features.applications.detection.needs.variable_names import (
+    classify_variable,
+    is_variable_name,
+    map_database_variables,
+)
+from swarmbus.features.applications.detection.python import (
+    HOSTS_VARIABLE,
+    KEY_VARIABLE,
+    OVERRIDE_VARIABLE,
+    WHITENOISE_VARIABLE,
+)
+from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
+
+TRIAL_HOST: Final = "trial.invalid"
+_SOURCE: Final = "the Django configuration"
+_LOADS_MAX: Final = 40
+_TRIAL: Final = {"host": TRIAL_HOST, "port": "1", "name": "trial", "user": "trial", "password": "trial"}
+_HOST_FORMATS: Final = {"commas": "{host}", "spaces": "{host}", "json": '["{host}"]', "url": "{url}"}
+_ALWAYS_SET: Final = re.compile(r"(?:DJANGO_)?(?:SECRET_KEY|CSRF_TRUSTED_ORIGINS)")
+Load = Callable[[Mapping[str, str]], EffectiveSettings]
+"""Loads the settings with additional variables, which don't replace the application's own."""
+
+
+def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool) -> AppNeeds | None:
+    """Return the needs that the settings confirm, or None if no trial values make them load."""
+    required: dict[str, str] = {}
+    plain = settings = _load_with_required(load, required, {})
+    address: dict[str, str] = {}
+    # Settings may read the other parts of the address only if one part is set.
+    while _map_address(settings).keys() - address.keys():
+        address |= _map_address(settings)
+        settings = _load_with_required(load, required, {x: _fill(text, "postgresql") for x, text in address.items()})
+    if plain.kind != "django":
+        return None
+    is_reached = "postg" in settings.database[0] and {*settings.database[1:]} <= {"", *_TRIAL.values()}
+    settings = settings if is_reached else plain
+    engine, _, host = plain.database[:3]
+    is_fixed = not is_reached and "postg" in engine and not has_worked and not is_remote_address(host)
+    databases = [each for each in declared.databases if each.kind is DatabaseKind.MYSQL and "mysql" in engine]
+    databases = [each._replace(variables=map_database_variables(each.kind, plain.read)) for each in databases]
+    if is_fixed or (is_reached and (declared.databases or "sqlite" not in engine)):
+        databases = [
+            DatabaseNeed(DatabaseKind.POSTGRES, _SOURCE, address | ({"DATABASE_URL": "{url}"} if is_fixed else {}))
+        ]
+    if redis := map_database_variables(DatabaseKind.REDIS, settings.read):
+        databases.append(DatabaseNeed(DatabaseKind.REDIS, _SOURCE, redis, is_optional=not plain.uses_redis))
+    variables = {each.name: each for each in _list_variables(settings, required, has_fixed_database=is_fixed)}
+    is_elsewhere = "sqlite" not in engine and host not in {"", TRIAL_HOST} and (has_worked or is_remote_address(host))
+    return declared._replace(
+        databases=tuple(databases),
+        variables=tuple(each for each in variables.values() if is_variable_name(each.name)),
+        sqlite_files=(plain.sqlite_file,) if plain.sqlite_file else (),
+        remote_kinds=tuple(DatabaseKind) if is_elsewhere else (DatabaseKind.REDIS,),
+    )
+
+
+def _load_with_required(load: Load, required: dict[str, str], address: Mapping[str, str]) -> EffectiveSettings:
+    """Load the settings, and add a trial value to ``required`` for each variable without which they fail."""
+    while (settings := load({**required, **address})).missing not in {"", *required} and len(required) < _LOADS_MAX:
+        name, need = settings.missing, classify_variable(settings.missing, _SOURCE)
+        required[name] = _fill(need.value, "https") if need.role is VariableRole.HOST else "0"
+        for kind in (DatabaseKind.POSTGRES, DatabaseKind.REDIS):
+            required |= {x: _fill(text, kind) for x, text in map_database_variables(kind, [name]).items()}
+    return settings
+
+
+def _map_address(settings: EffectiveSettings) -> dict[str, str]:
+    engines = (each for each in settings.read if re.search(r"(?:DB|DATABASE|SQL)_ENGINE$", each))
+    found = map_database_variables(DatabaseKind.POSTGRES, settings.read)
+    return found | dict.fromkeys(engines, "django.db.backends.postgresql")
+
+
+def _fill(template: str, scheme: str) -> str:
+    url = "https://{host}" if scheme == "https" else scheme + "://{user}:{password}@{host}:{port}/{name}"
+    return template.replace("{url}", url).format_map(_TRIAL)
+
+
+def _list_variables(
+    settings: EffectiveSettings, required: Mapping[str, str], *, has_fixed_database: bool
+) -> Iterator[VariableNeed]:
+    """Yield the variables to set. A later need replaces an earlier one of the same name."""
+    yield from (classify_variable(each, _SOURCE) for each in (*required, *filter(_ALWAYS_SET.fullmatch, settings.read)))
+    changes = {each: "=0" for each in required if each.endswith("DEBUG")} | settings.changes
+    changes |= {KEY_VARIABLE: "key"} if "weak_key" in settings.left else {}
+    changes |= {HOSTS_VARIABLE: "commas"} if "rejects_host" in settings.left else {}
+    changes |= {WHITENOISE_VARIABLE: "=1"} if settings.lacks_file_server else {}
+    if (
+        names := [name for flag, name in OVERRIDABLE.items() if flag in settings.left]
+        + ["DATABASES"] * has_fixed_database
+    ):
+        changes[OVERRIDE_VARIABLE] = f"={','.join(names)}"
+    for name, change in changes.items():
+        if change in _HOST_FORMATS:
+            yield VariableNeed(name, VariableRole.HOST, _SOURCE, _HOST_FORMATS[change])
+        else:
+            role = VariableRole.SECRET if change == "key" else VariableRole.PRODUCTION
+            yield VariableNeed(name, role, _SOURCE, change.partition("=")[2])
