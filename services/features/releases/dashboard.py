@@ -22,6 +22,7 @@ from swarmbus.features.releases.core.editable_file import (
     list_replaced_variables,
     set_images,
 )
+from swarmbus.features.releases.core.partial_releases import list_setting_targets
 from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
 from swarmbus.features.releases.workflows.planning import change_text
 from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
@@ -125,6 +126,7 @@ class StackHandlers:
         images = {each.name: each.spec.task.container.image for each in await self._list_services(stack, stale=True)}
         # The current release is a target only after a manual change of an image.
         is_running = current is not None and all(images.get(name) == image for name, image in current.images.items())
+        targets = list_setting_targets(history)
         rows = [
             {
                 "id": each.id,
@@ -135,7 +137,8 @@ class StackHandlers:
                 "state": each.state,
                 "failed_services": each.failed_services,
                 "is_current": each is current,
-                "is_target": each.can_restore and each.state in _TARGET_STATES and not (each is current and is_running),
+                "is_target": each.number in targets
+                or (each.can_restore and each.state in _TARGET_STATES and not (each is current and is_running)),
                 "summary": change_text.summarize_changes(changes, stack),
                 "changes": [change_text.describe_change(change, stack) for change in changes or ()],
                 "images": {name: format_image(image) for name, image in each.images.items() if image},

@@ -30,6 +30,7 @@ from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, Dependency, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.legacy_text import parse_actor_user
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
@@ -40,6 +41,8 @@ RELEASE_KIND_SPEC: Final = ExtensionSpec(
 )
 RELEASES_MAX: Final = 10
 """The number of releases that each stack retains."""
+PARTIAL_RELEASES_MAX: Final = 20
+"""The number of partial releases that it retains in addition, so that they never displace earlier code."""
 REJECTION_S: Final = 600.0
 """How long after a rejected or superseded deployment the same user's rollback counts as the reaction to it."""
 MIGRATION_SOURCE: Final = "migration from Docker Swarm"
@@ -273,6 +276,8 @@ class Release(Value, frozen=True, kw_only=True):
     """The image of each service, by service name."""
     is_partial: bool = False
     """Whether the release changed only variables or settings, and so doesn't describe the whole stack."""
+    undoes: tuple[int, ...] = ()
+    """The partial releases that this one undoes."""
     can_restore: bool = False
     """Whether a rollback can restore the release."""
     origin: int = 0
@@ -323,6 +328,8 @@ class ReleaseRecord(Value, frozen=True, kw_only=True):
     """A digest of the services' specs and the stack file."""
     removes_early: bool = False
     """Whether a service is removed before the verification, so a rollback may create it again."""
+    allocated_ports: tuple[tuple[str, tuple[str, Protocol, int, int], int], ...] = ()
+    """The service, the ``PortKey``, and the number of each port that the cluster had allocated before this release."""
     packed_plan: bytes
 
     def unpack_plan(self) -> ReleasePlan:

@@ -4,7 +4,8 @@ As in SwarmKit, numbers are allocated sequentially (next-fit) from 30000–32767
 themselves.
 
 A port keeps its number when the service's other ports are added or removed, as long as its name, protocol, and target
-are unchanged. SwarmKit reallocates all numbers in that case.
+are unchanged. SwarmKit reallocates all numbers in that case. A port that a deployment removed gets its number again
+when it returns, as in a rollback, unless a service has requested that number since.
 
 Each cluster starts at a different number, so that several clusters on one host don't compete for the same ports.
 """
@@ -15,6 +16,8 @@ import zlib
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.stack_history import PortKey
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
 )
@@ -31,7 +34,6 @@ PORT_COUNT = PORT_LAST - PORT_FIRST + 1
 
 AllocatedPorts = set[tuple[int, Protocol]]
 """The ports that were allocated in the current run of the allocator loop."""
-PortKey = tuple[str, Protocol, int, int]
 
 
 class PortAllocator:
@@ -44,13 +46,22 @@ class PortAllocator:
         self, view: PlannerView, service: Service, allocated: AllocatedPorts
     ) -> tuple[PortConfig, ...] | None:
         """Return the service's ports with all numbers assigned, or None if the range is exhausted."""
-        retained = _find_reusable_port_numbers(service)
+        retained = find_allocated_numbers(service)
+        earlier: dict[tuple[str, PortKey], int] | None = None
         ports: list[PortConfig] = []
         for port in service.spec.endpoint.ports:
             if port.published_port or port.publish_mode is PublishMode.HOST:
                 ports.append(port)
                 continue
-            number = retained.get(_port_identity_key(port)) or self._find_next_free_port(view, port.protocol, allocated)
+            if (number := retained.get(key := _port_identity_key(port))) is None:
+                earlier = get_stack_history().map_allocated_ports(view) if earlier is None else earlier
+                number = earlier.get((service.name, key))
+                if number is None or not (
+                    _is_free(view, number, port.protocol, allocated) or _is_released(service, port, number)
+                ):
+                    reserved = allocated | {(each, protocol) for (_, (_, protocol, _, _)), each in earlier.items()}
+                    number = self._find_next_free_port(view, port.protocol, reserved)
+                    number = number or self._find_next_free_port(view, port.protocol, allocated)
             if number is None:
                 return None
             allocated.add((number, port.protocol))
@@ -63,9 +74,24 @@ class PortAllocator:
         for _ in range(PORT_COUNT):
             number = self._next
             self._next = PORT_FIRST if number == PORT_LAST else number + 1
-            if (number, protocol) not in allocated and not view.port_is_taken(number, protocol):
+            if _is_free(view, number, protocol, allocated):
                 return number
         return None
+
+
+def _is_free(view: PlannerView, number: int, protocol: Protocol, allocated: AllocatedPorts) -> bool:
+    return (number, protocol) not in allocated and not view.port_is_taken(number, protocol)
+
+
+def _is_released(service: Service, port: PortConfig, number: int) -> bool:
+    """Return whether a service has a number only for itself, and its new spec no longer requests that number."""
+    held = () if service.endpoint is None else service.endpoint.spec.ports
+    is_own = any((x.published_port, x.protocol) == (number, port.protocol) and _is_exclusive(x) for x in held)
+    return is_own and all(each.published_port != number for each in service.spec.endpoint.ports)
+
+
+def _is_exclusive(port: PortConfig) -> bool:
+    return port.publish_mode is PublishMode.INGRESS and port.ingress == PortConfig(target_port=0).ingress
 
 
 def compute_first_dynamic_port(cluster_id: str) -> int:
@@ -73,7 +99,7 @@ def compute_first_dynamic_port(cluster_id: str) -> int:
     return PORT_FIRST + zlib.crc32(cluster_id.encode()) % PORT_COUNT
 
 
-def _find_reusable_port_numbers(service: Service) -> dict[PortKey, int]:
+def find_allocated_numbers(service: Service) -> dict[PortKey, int]:
     """Return the previously allocated numbers that the service can keep."""
     old = service.endpoint
     if old is None:

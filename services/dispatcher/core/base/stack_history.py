@@ -8,8 +8,12 @@ from msgspec import Struct
 
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.remedy import Remedy
 from swarmbus.kit.state.view import StoreView
+
+PortKey = tuple[str, Protocol, int, int]
+"""The name, protocol, target, and slot that identify a port of a service."""
 
 
 class RemovedService(Struct, frozen=True, kw_only=True):
@@ -26,6 +30,10 @@ class StackHistory:
     def has_stack(self, view: StoreView, stack: str) -> bool:
         """Return whether a deployment of the stack is recorded."""
         return False
+
+    def map_allocated_ports(self, view: StoreView) -> dict[tuple[str, PortKey], int]:
+        """Return the numbers that were allocated before recorded deployments, by the service's name and port."""
+        return {}
 
     def list_removed_services(self, view: StoreView) -> Iterable[RemovedService]:
         """Return the services that stay protected while they don't exist, if they are privileged."""

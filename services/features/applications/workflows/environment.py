@@ -33,6 +33,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     VariableChanges,
     is_app_process,
 )
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
@@ -161,8 +162,12 @@ def check_variables(changes: Changes) -> None:
 
 
 def find_outdated_processes(processes: Sequence[Service], variables: AppVariables) -> list[Service]:
-    """Return the processes whose specs don't have these variables."""
-    return [each for each in processes if add_variables(each.spec, variables) != each.spec]
+    """Return the processes whose specs don't have these variables. A one-time job receives them before it runs again."""
+    return [
+        each
+        for each in processes
+        if not is_unscheduled_job(each.spec) and add_variables(each.spec, variables) != each.spec
+    ]
 
 
 async def _check_name_is_app(context: Context, app: str) -> None:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from msgspec.structs import replace
-
 from swarmbus.features.releases.interface.deploying import (
     Deployment,
     apply_record_changes,
@@ -22,10 +20,11 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
-from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_fixed_replicas, with_replica_range
+from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
 from swarmbus.operations import variables_record
 from swarmbus.operations.context import Context
+from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, with_forced_update
 
 
 async def change_settings(deployment: Deployment, app: str, source: str, changes: Changes) -> bool:
@@ -35,7 +34,7 @@ async def change_settings(deployment: Deployment, app: str, source: str, changes
     """
     context = deployment.context
     is_admin = await context.get_role() is UserRole.ADMIN
-    await _check_not_deploying(context, app)
+    await check_not_deploying(context, app)
     processes = await list_lasting_processes(context, app)
     old = await variables_record.fetch_variables(context.client, app)
     stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
@@ -50,27 +49,40 @@ async def change_settings(deployment: Deployment, app: str, source: str, changes
     return True
 
 
-async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int | tuple[int, int]]) -> bool:
+async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int | ServiceSize]) -> bool:
     """Set the number of tasks of these process types, or their autoscaling range. Return False if they already have it."""
     context, specs = deployment.context, []
-    processes = await _select_processes(context, app, replicas)
-    await _check_not_deploying(context, app)
+    wanted = {name: ServiceSize(x) if isinstance(x, int) else x for name, x in replicas.items()}
+    processes = await _select_processes(context, app, wanted) if wanted else []
+    await check_not_deploying(context, app)
     current = find_current_release(await context.client.releases.list(app))
     deployed = None if current is None else (await context.client.releases.get(app, current.number)).plan
-    for process, size in zip(processes, replicas.values(), strict=True):
-        old = process.spec
-        if not isinstance(old.mode, Replicated):
-            raise FailedPrecondition(f"cannot scale {process.name}: it is global, so it runs one task on each node")
-        new = with_fixed_replicas(old, size) if isinstance(size, int) else with_replica_range(old, *size)
-        if isinstance(size, int) and (auto := get_active_autoscale(old)):
-            resumed = f"{process.name.removeprefix(f'{app}_')}={auto.min_replicas}-{auto.max_replicas}"
+    for process, size in zip(processes, wanted.values(), strict=True):
+        old, new = process.spec, _with_size(process.spec, size)
+        for notice in await list_spec_notices(context.client, new):
+            context.output.print_to_stderr(notice)
+        if size.replicas is not None and new.autoscale is not None:
+            command = f"swarmctl app scale -a {app} {process.name.removeprefix(f'{app}_')}=auto"
             context.output.print_to_stderr(
-                f"warning: this suspends the autoscaling of {process.name}; to resume it, run `swarmctl app scale -a {app} {resumed}`"
+                f"{process.name} is pinned at {size.replicas}; `{command}` resumes autoscaling"
             )
         declared = old if deployed is None or DECLARED_SIZE.is_set(old) else deployed.specs.get(process.name, old)
         specs.append(record_declared_size(new, with_declared_size(declared)))
-    sizes = (f"{name}={x if isinstance(x, int) else '-'.join(map(str, x))}" for name, x in replicas.items())
+    sizes = (f"{name}={AUTO if x.replicas is None else x.replicas}" for name, x in wanted.items())
     return await _release_specs(deployment, app, f"app scale {' '.join(sizes)}", processes, specs)
+
+
+def _with_size(spec: ServiceSpec, size: ServiceSize) -> ServiceSpec:
+    name = spec.annotations.name
+    if not isinstance(spec.mode, Replicated):
+        raise FailedPrecondition(f"cannot scale {name}: it is global, so it runs one task on each node")
+    if size.replicas is not None:
+        return with_fixed_replicas(spec, size.replicas)
+    if size.bounds is not None:
+        return with_replica_range(spec, *size.bounds)
+    if spec.autoscale is None:
+        raise FailedPrecondition(f"{name} has no autoscaling range: specify one, such as 1..4")
+    return with_replica_range(spec, spec.autoscale.min_replicas, spec.autoscale.max_replicas)
 
 
 async def restart_app(deployment: Deployment, app: str, processes: Sequence[str] = ()) -> None:
@@ -78,8 +90,8 @@ async def restart_app(deployment: Deployment, app: str, processes: Sequence[str]
     selected = await _select_processes(deployment.context, app, dict.fromkeys(processes))
     if not (running := [each for each in selected if each.spec.mode != Replicated(replicas=0)]):
         raise FailedPrecondition(f"cannot restart {', '.join(processes) or app}: it has no replicas")
-    await _check_not_deploying(deployment.context, app)
-    specs = [replace(x.spec, task=replace(x.spec.task, force_update=x.spec.task.force_update + 1)) for x in running]
+    await check_not_deploying(deployment.context, app)
+    specs = [with_forced_update(each.spec) for each in running]
     await _release_specs(deployment, app, " ".join(("app restart", *processes)), running, specs)
 
 
@@ -105,7 +117,7 @@ async def _select_processes(context: Context, app: str, types: Collection[str]) 
     return [known[name] for name in types or known]
 
 
-async def _check_not_deploying(context: Context, app: str) -> None:
+async def check_not_deploying(context: Context, app: str) -> None:
     """Raise Conflict during a deployment, whose remaining steps or rollback a changed service would stop."""
     for each in await context.client.releases.list(app):
         if not each.is_partial and each.state in {ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK}:

@@ -563,7 +563,7 @@ COMMANDS = (
     ),
     Command(
         name="rollback",
-        summary="restore an earlier release of a stack; secrets, variables, and data are unchanged",
+        summary="restore an earlier release of a stack; secrets and data are unchanged",
         arguments=_add_rollback_arguments,
         run=_roll_back_stack,
     ),

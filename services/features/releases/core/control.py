@@ -36,6 +36,7 @@ from swarmbus.features.releases.messages import (
     StartReleaseRequest,
 )
 from swarmbus.features.releases.records import (
+    PARTIAL_RELEASES_MAX,
     REJECTION_S,
     RELEASE_KIND,
     RELEASE_KIND_SPEC,
@@ -141,6 +142,7 @@ def start_release(
     user_key = b"" if user is None else user.public_key
     release = with_commit(replace(release, runtimes=_select_runtimes(plan, earlier)), plan, history)
     record = _build_record(state, plan, replace(release, changes=_summarize(state, plan)), user_key)
+    record = replace(record, allocated_ports=rollback_targets.collect_allocated_ports(state, plan.stack, earlier))
     if _measure(record) > _RECORD_BYTES_MAX:
         raise InvalidArgument.at("plan", f"is larger than {PACKED_PLAN_BYTES_MAX} bytes after compression")
     created = []
@@ -148,7 +150,10 @@ def start_release(
         record = replace(record, release=replace(record.release, number=release.number + 1))
         earlier, created = [*earlier, baseline], [baseline]
     created.append(_with_author(state, record, plan, earlier, operator))
-    resources, expired = list(map(encode_release, created)), _select_expired(earlier)
+    resources, expired = (
+        list(map(encode_release, created)),
+        _select_expired(earlier, is_partial=record.release.is_partial),
+    )
     if operator:
         expired += _select_over_share(state, operator, sum(map(_measure, created)))
     removed = {each.release.id: state.resources[each.release.id] for each in expired if each is not baseline}
@@ -188,6 +193,7 @@ def _build_record(state: StoreState, plan: ReleasePlan, release: Release, user_k
         release,
         source=plan.source[:TEXT_LENGTH_MAX],
         restores=plan.restores,
+        undoes=plan.undoes,
         origin=0 if target is None else target.release.origin or target.release.restores or plan.restores,
         images={name: spec.task.container.image for name, spec in plan.specs.items()},
         is_partial=plan.previous_variables is not None,
@@ -330,17 +336,18 @@ def _list_conflicts(active: ReleasePlan, new: ReleasePlan) -> list[str]:
     ]
 
 
-def _select_expired(earlier: Sequence[ReleaseRecord]) -> list[ReleaseRecord]:
+def _select_expired(earlier: Sequence[ReleaseRecord], *, is_partial: bool) -> list[ReleaseRecord]:
     """Return the records to remove for a new one: first those that a later one repeats, and then the oldest.
 
     Active releases and the last release that succeeded are always retained.
     """
+    earlier = [each for each in earlier if each.release.is_partial == is_partial]
     good = [each for each in earlier if each.release.state is ReleaseState.SUCCEEDED and not each.release.is_partial]
     newest = {each.fingerprint: each for each in good}
     # If newer releases evicted an active release's record, that release could no longer be verified or rolled back.
     candidates = [each for each in earlier if not each.release.state.is_active and each not in good[-1:]]
     candidates.sort(key=lambda each: newest.get(each.fingerprint, each) is each)
-    return candidates[: max(0, len(earlier) + 1 - RELEASES_MAX)]
+    return candidates[: max(0, len(earlier) + 1 - (PARTIAL_RELEASES_MAX if is_partial else RELEASES_MAX))]
 
 
 def _counts_toward_share(record: ReleaseRecord, operator: User) -> bool:

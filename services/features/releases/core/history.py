@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from swarmbus.dispatcher.core.base.stack_history import RemovedService, StackHistory
+from swarmbus.dispatcher.core.base.stack_history import PortKey, RemovedService, StackHistory
 from swarmbus.features.releases.core.remedies import find_rollback_command, list_active_releases, list_stack_releases
 from swarmbus.features.releases.records import ReleaseRecord, ReleaseState, decode_releases, is_active_release
 from swarmbus.kit.model.objects import Service, get_stack_name
@@ -17,6 +17,10 @@ from swarmbus.kit.state.view import StoreView
 class ReleaseHistory(StackHistory):
     def has_stack(self, view: StoreView, stack: str) -> bool:
         return bool(list_stack_releases(view, stack))
+
+    def map_allocated_ports(self, view: StoreView) -> dict[tuple[str, PortKey], int]:
+        newest = {each.release.stack: each for each in decode_releases(view.resources.values())}
+        return {(name, key): number for each in newest.values() for name, key, number in each.allocated_ports}
 
     def list_removed_services(self, view: StoreView) -> Iterator[RemovedService]:
         """Yield each service that an admin's active release removes before its verification."""

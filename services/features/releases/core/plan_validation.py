@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.features.releases.messages import PLAN_BYTES_MAX
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
+from swarmbus.features.releases.records import PARTIAL_RELEASES_MAX, PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking.ingress import LABELS
@@ -67,6 +67,7 @@ def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -
         ("plan.public_hosts", len(plan.public_hosts), PUBLIC_HOSTS_MAX, "hosts"),
         ("plan.rotated", len(plan.rotated), STEPS_MAX, "objects"),
         ("plan.runtimes", len(plan.runtimes), STEPS_MAX, "services"),
+        ("plan.undoes", len(plan.undoes), 2 * PARTIAL_RELEASES_MAX, "releases"),
         ("plan.built", len(plan.built), STEPS_MAX, "services"),
         ("plan.steps", sum(len(x.needs) + len(x.after_backing) for x in plan.all_steps), COMBINATIONS_MAX, "waits"),
     ):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from swarmbus.features.releases.core.partial_releases import list_undoable
 from swarmbus.features.releases.records import (
     ReleaseRecord,
     ReleaseState,
@@ -41,6 +42,8 @@ def format_stack_rollback(view: StoreView, service: Service, records: Sequence[R
     else:  # After a rollback, the next one goes further back instead of undoing it.
         is_last_change = changed_at >= last.started_at and not last.restores
         is_restored = is_last_change and len(good) > 1 and _has_other_version(good[-2], service)
+        if is_restored and list_undoable([each.release for each in records]):  # Those would be undone first.
+            return swarmctl("stack rollback --to", str(good[-2].release.number), last.stack)
     return swarmctl("stack rollback", last.stack) if is_restored else NO_REMEDY
 
 

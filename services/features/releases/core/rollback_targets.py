@@ -11,6 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.allocator.ports import find_allocated_numbers
+from swarmbus.dispatcher.core.base.stack_history import PortKey
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.dropped_grants import limit_grants, list_dropped_grants
@@ -48,6 +50,7 @@ from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction_checks import is_being_updated
 
 BASELINE_SOURCE: Final = "existing services"
+_ALLOCATED_PORTS_MAX: Final = 100
 _STABLE_S: Final = 60.0
 _UNFINISHED_CODES: Final = frozenset({Code.DEADLINE_EXCEEDED, Code.CONFLICT, Code.UNAUTHENTICATED})
 """The errors that end a release without showing that its version is broken."""
@@ -64,6 +67,18 @@ def list_one_time_services(state: StoreState, stack: str) -> tuple[str, ...]:
     """Return the services that run once. Failures can later push the task that shows this out of the task history."""
     candidates = (x for x in list_stack_services(state, stack) if get_permitted_completion(x.spec) is Completion.ONCE)
     return tuple(sorted(each.name for each in candidates if _is_migration(state, each)))
+
+
+def collect_allocated_ports(
+    state: StoreState, stack: str, earlier: Sequence[ReleaseRecord]
+) -> tuple[tuple[str, PortKey, int], ...]:
+    """Return the stack's allocated ports, followed by those that it had before, which a rollback may publish again."""
+    found = {
+        (x.name, key): n for x in list_stack_services(state, stack) for key, n in find_allocated_numbers(x).items()
+    }
+    for name, key, number in earlier[-1].allocated_ports if earlier else ():
+        found.setdefault((name, key), number)
+    return tuple((name, key, number) for (name, key), number in found.items())[:_ALLOCATED_PORTS_MAX]
 
 
 def _is_migration(state: StoreState, service: Service) -> bool:

@@ -14,8 +14,9 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 
 PROGRESS_VERBS: dict[str, str] = {
     "rotate": "rotating",
@@ -53,3 +54,17 @@ def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str
         for use in container.configs
     )
     return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs)))
+
+
+def starts_tasks(step: ReleaseStep) -> bool:
+    old, new = step.old, step.spec
+    if old is None or new is None or not is_same_work(old, new):
+        return True
+    if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated):
+        return new.mode.replicas > (old.mode.replicas if old.autoscale == new.autoscale else 0)
+    return False
+
+
+def is_unverified_change(plan: ReleasePlan, step: ReleaseStep) -> bool:
+    """Return whether a step of a partial release starts no task, so that it applies to a broken version too."""
+    return plan.previous_variables is not None and step.verb is PlanAction.UPDATE and not starts_tasks(step)

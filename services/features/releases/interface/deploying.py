@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarmbus.features.releases.workflows.deploying.build_release import release_build
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
 from swarmbus.features.releases.workflows.deploying.process_changes import (
     apply_record_changes,
@@ -22,6 +23,7 @@ __all__ = [
     "plan_process_changes",
     "predict_release",
     "read_stack_file",
+    "release_build",
     "release_changes",
     "release_process_changes",
 ]

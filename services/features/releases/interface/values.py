@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.features.releases.core.commits import find_code_release, format_commit
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES, WATCH_S, get_deadline, list_checked_ports
-from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH, parse_check_path
+from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH, VERIFY_LABEL_PREFIX, parse_check_path
 from swarmbus.features.releases.records import (
     HintScope,
     PlanAction,
@@ -19,6 +19,7 @@ from swarmbus.features.releases.records import (
 __all__ = [
     "DEFAULT_PATH",
     "SEARCHED_LINES",
+    "VERIFY_LABEL_PREFIX",
     "WATCH_S",
     "HintScope",
     "PlanAction",

@@ -21,7 +21,7 @@ const OUTCOMES = {
 };
 // The release checks this later, and the dashboard then lists a finding as an issue.
 const UNCHECKED = "warning: debug mode was not checked yet";
-const UNCHANGED = "Database migrations aren't undone. Data, secrets, and `swarmctl env` variables stay as they are.";
+const UNCHANGED = "Database migrations aren't undone. Data and secrets stay as they are.";
 
 function previewBody(preview) {
   return [

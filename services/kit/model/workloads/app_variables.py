@@ -70,6 +70,12 @@ def parse_record_revision(annotations: Annotations) -> int:
     return int(found["revision"]) if found and found["app"] == annotations.labels.get(STACK_LABEL) else 0
 
 
+def get_app_variables(spec: ServiceSpec) -> dict[str, str]:
+    """Return the variables that a spec has from its application's record, as templates."""
+    names = spec.annotations.labels.get(VARIABLES_LABEL, "").split()
+    return {name: value for name, _, value in (x.partition("=") for x in spec.task.container.env) if name in names}
+
+
 def without_app_variables(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with only the variables that its stack file sets."""
     labels = dict(spec.annotations.labels)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.cli.app import info
+from swarmbus.features.applications.cli.app import info, processes, promote
 
-COMMANDS = (*info.COMMANDS,)
+COMMANDS = (
+    *info.COMMANDS,
+    *processes.COMMANDS,
+    *promote.COMMANDS,
+)

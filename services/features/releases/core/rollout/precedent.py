@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from swarmbus.features.releases.core.steps import is_unverified_change
 from swarmbus.features.releases.records import ReleasePlan, ReleaseRecord, ReleaseState, is_same_deployment
 
 
@@ -30,7 +31,8 @@ def find_precedent(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> Prece
     for record in (each for each in reversed(earlier) if each.release.state is ReleaseState.SUCCEEDED):
         if not steps:
             break
-        for name, spec in record.unpack_plan().specs.items():
+        old = record.unpack_plan()
+        for name, spec in ((x.name, x.spec) for x in old.steps if x.spec and not is_unverified_change(old, x)):
             if (step := steps.pop(name, None)) is None:
                 continue
             if step.spec is not None and is_same_deployment(spec, step.spec):

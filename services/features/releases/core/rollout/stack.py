@@ -36,7 +36,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verified,
     Verifying,
 )
-from swarmbus.features.releases.core.steps import has_rollback_state
+from swarmbus.features.releases.core.steps import has_rollback_state, is_unverified_change
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleasePlan,
@@ -129,7 +129,7 @@ class StackProgress:
         if service is None:
             each.state = Removed()
             return
-        is_new = (
+        is_new = not is_unverified_change(self._plan, step) and (
             step.name in self._changed
             or step.name not in self._precedent.accepted
             or uses_rotated_object(self._plan, service)

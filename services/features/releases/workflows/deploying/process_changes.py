@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.steps import starts_tasks
 from swarmbus.features.releases.records import PlanAction, ReleasePlan
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
@@ -13,7 +14,7 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, S
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.completion import (
@@ -23,7 +24,6 @@ from swarmbus.kit.model.workloads.completion import (
     is_unscheduled_job,
 )
 from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
@@ -73,13 +73,14 @@ async def plan_process_changes(
 
 async def release_process_changes(deployment: Deployment, plan: DeploymentPlan, release: ReleasePlan) -> None:
     """Run a plan as a partial release. ``release`` has its source, and its changes to the variables record."""
+    steps = to_release_steps(plan.steps)
     release = replace(
         release,
-        steps=to_release_steps(plan.steps),
+        steps=steps,
         built=tuple(each.name for each in plan.steps),
         is_app=True,
         previous_variables=release.previous_variables or VariableChanges(values={}),
-        watch_s=None if any(map(_starts_tasks, plan.steps)) else 0.0,
+        watch_s=None if any(map(starts_tasks, steps)) else 0.0,
     )
     if release.variables is not None:
         try:
@@ -91,12 +92,3 @@ async def release_process_changes(deployment: Deployment, plan: DeploymentPlan, 
                 raise
         await store_changes(deployment.context.client, plan.stack, release.variables)
     await deployment.release(replace(release, variables=None))
-
-
-def _starts_tasks(step: ServiceStep) -> bool:
-    old, new = step.old, step.spec
-    if old is None or new is None or not is_same_work(old, new):
-        return True
-    if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated):
-        return new.mode.replicas > (old.mode.replicas if old.autoscale == new.autoscale else 0)
-    return False

@@ -1,7 +1,7 @@
 """Restores an earlier release of a stack, as a new release.
 
-Invariant: a rollback never reruns a one-time service, restores a secret or an application's variable, or drops an
-access control without an explicit option.
+Invariant: a rollback never reruns a one-time service, restores a secret, or drops an access control without an explicit
+option. A rollback of code keeps an application's variables, settings, and scale.
 """
 
 from __future__ import annotations
@@ -28,13 +28,14 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, S
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.features.releases.workflows.planning.recovered_settings import keep_recovered_settings
 from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
+from swarmbus.features.releases.workflows.rollback.rollback_settings import roll_back_settings
 from swarmbus.features.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
 from swarmbus.features.releases.workflows.stack.versions import (
-    PLATFORMS,
     VERSIONS,
     find_rollback_image,
     parse_image_version,
     rolled_back_spec,
+    without_version_labels,
 )
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
@@ -47,14 +48,16 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import is_immutable_reference
-from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
+from swarmbus.kit.model.workloads.app_domains import without_domains
+from swarmbus.kit.model.workloads.app_variables import get_app_variables, is_app_process, without_app_variables
+from swarmbus.kit.model.workloads.chosen_port import find_site, with_chosen_port
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
-from swarmbus.operations.variables_record import add_variables, fetch_variables
+from swarmbus.operations.variables_record import add_settings, add_variables, fetch_variables
 from swarmbus.spec.stack.file import StackFile
 
 
@@ -81,6 +84,8 @@ async def roll_back_stack(
         if not is_dry_run:
             await context.client.releases.report_rejection(stack, is_handled=True)
         return _skip(deployment, stack, "your last deployment was rejected or superseded", _format_repeat_hint(stack))
+    if undone := await roll_back_settings(deployment, history, to, is_dry_run=is_dry_run):
+        return undone
     found = await (search.find_named(to) if to else search.find_previous())
     if found is None:
         release = records.ReleasePlan(stack=stack, source="rollback")
@@ -154,6 +159,12 @@ def _describe_restore(found: RollbackTarget, steps: Sequence[ServiceStep]) -> It
         yield from _describe_no_change(stack, found.failure, _format_repeat_hint(stack))
         return
     yield f"{stack}: rolling back to release {found.number} ({found.plan.source})"
+    recorded = found.plan.specs
+    pairs = ((recorded[each.name], each.spec) for each in changed if each.spec and each.name in recorded)
+    if names := {
+        name for old, new in pairs for name, _ in get_app_variables(old).items() ^ get_app_variables(new).items()
+    }:
+        yield f"warning: these variables differ from release {found.number}, and keep their current values: {', '.join(sorted(names))}"
     if kept := sorted(found.one_time):
         yield f"these services run only once, so they stay as they are: {', '.join(kept)}"
     for name, image in ((each.name, each.spec.task.container.image) for each in changed if each.spec is not None):
@@ -199,20 +210,22 @@ async def _plan_restore(
             note(
                 f"warning: {name} gets the current version of config {config.config_name}, because its own was removed"
             )
-        labels = {key: value for key, value in spec.annotations.labels.items() if key not in {VERSIONS, PLATFORMS}}
-        restored = resolve_secret_and_config_ids(
-            replace(spec, annotations=replace(spec.annotations, labels=labels)), ids
-        )
+        restored = resolve_secret_and_config_ids(without_version_labels(spec), ids)
         restored = (
             add_variables(without_app_variables(restored), variables, admin_only) if is_app_process(spec) else restored
         )
         restored = await data.keep(restored)
         if name in current:
-            restored = _keep_current_settings(deployment, restored, current[name], latest.get(name))
+            restored = _keep_current_settings(
+                deployment, without_domains(restored), without_domains(current[name]), latest.get(name)
+            )
         specs.append(restored)
     replaced = [each for each in existing if each.name not in found.one_time]
     kept = [each for each in replaced if each.name in found.untouched and each.name in lasting]
     unmet = await _find_incomplete(context, found.one_time, existing)
+    site = find_site(list(lasting.values()))
+    if site is not None and site.annotations.name in recorded:
+        specs = add_settings(with_chosen_port(specs, variables.environment), variables, admin_only)
     adapted = await keep_recovered_settings(context, specs, current)
     planned = plan_services(adapted, [each for each in replaced if each not in kept], prune=True)
     steps = (*map(_build_leave_step, kept), *(_make_startable(each, unmet, existing) for each in planned))

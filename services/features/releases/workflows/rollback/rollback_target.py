@@ -33,6 +33,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import (
     Completion,
@@ -106,9 +107,13 @@ class TargetSearch:
     async def find_named(self, name: str) -> RollbackTarget | None:
         """Return the release with a number or an application version, if any."""
         named = [each for each in self._history if str(each.number) == name]
+        if named and named[0].is_partial and named[0].state is ReleaseState.SUCCEEDED:
+            code = find_current_release(self._history[: self._history.index(named[0])])
+            is_same_code = code is not None and named[0].images.items() <= code.images.items()
+            named = [code] if code and is_same_code else named
         named = named or [each for each in self._full if _has_version(each, name)]
         if named and not any(each.can_restore for each in named):
-            reason = "changed only variables" if named[0].is_partial else "was not completely deployed"
+            reason = "changed only variables or settings" if named[0].is_partial else "was not completely deployed"
             raise FailedPrecondition(
                 f"release {named[0].number} of stack {named[0].stack} {reason}, so it cannot be restored"
             )
@@ -212,6 +217,7 @@ def _get_content(specs: Mapping[str, ServiceSpec], one_time: Container[str]) -> 
     return {
         name: (
             file_settable_spec(spec).task if is_app_process(spec) else replace(file_settable_spec(spec), depends_on=()),
+            without_domains(spec).endpoint,
             spec.task.container.configs,
             [each.prefix for each in list_attachments(spec) if each.is_declared],
         )

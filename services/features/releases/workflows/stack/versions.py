@@ -38,6 +38,11 @@ def build_version_labels(old: ServiceSpec, image: str) -> dict[str, str]:
     return {**retained, VERSIONS: " ".join(found), PLATFORMS: _build_platforms_label(old, found)}
 
 
+def without_version_labels(spec: ServiceSpec) -> ServiceSpec:
+    labels = {key: value for key, value in spec.annotations.labels.items() if key not in {VERSIONS, PLATFORMS}}
+    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+
+
 def rolled_back_spec(spec: ServiceSpec, image: str) -> ServiceSpec:
     """Return the spec with a previous version of its application, restricted to that version's platforms."""
     platforms = _get_platforms_by_tag(spec).get(split_image(image)[1])

@@ -1,0 +1,44 @@
+"""``swarmctl app promote``: releases one application's build to another."""
+
+from __future__ import annotations
+
+import argparse
+
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
+from swarmbus.features.applications.workflows.promotion import promote_app
+from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
+from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.interface.stacks import report_rejection
+
+
+def _add_arguments(parser: CommandParser) -> None:
+    add_app_argument(parser, positional=True)
+    parser.add_argument("target", nargs="?", metavar="TARGET", help="application that receives the build of APP")
+    parser.add_argument("--to", metavar="TARGET", help="application that receives the build")
+    add_deploy_wait_flags(parser, is_app=True)
+
+
+async def _promote(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    if bool(flags.to) == bool(flags.target):
+        raise UsageError(
+            "specify one application that receives the build", "use `swarmctl app promote APP --to TARGET`"
+        )
+    target = flags.to or flags.target
+    deployment = create_deployment(context, flags, DeployOptions(name=target), is_app=True)
+    async with report_rejection(deployment, target):
+        await promote_app(deployment, await resolve_app(context, flags), target)
+    return await deployment.report(target, context.output.print_to_stderr)
+
+
+COMMANDS = (
+    Command(
+        name="promote",
+        summary="release an application's build to another one, such as production",
+        arguments=_add_arguments,
+        run=_promote,
+    ),
+)

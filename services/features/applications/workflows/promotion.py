@@ -1,0 +1,124 @@
+"""Releases the build that one application runs to another, without its source or an upload.
+
+Invariant: an admin-only process receives only an image and a command that no operator could have written.
+"""
+
+from __future__ import annotations
+
+from swarmbus.client.images import with_image
+from swarmbus.features.applications.core.promotion import Processes, promote_processes, with_build
+from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.applications.workflows.settings import check_not_deploying
+from swarmbus.features.releases.interface.deploying import Deployment, release_build
+from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
+from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.context import Context
+from swarmbus.operations.images.push import copy_image_to_stack
+from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.variables_record import fetch_variables
+
+
+async def promote_app(deployment: Deployment, source: str, target: str) -> None:
+    """Release the build of ``source`` to ``target``. Processes that fail are recorded in ``deployment.failures``."""
+    context = deployment.context
+    if source == target:
+        raise InvalidArgument.at("--to", "must be another application than the one that has the build", target)
+    existing = await list_stack_services(context, target)
+    if not (current := {x.name.removeprefix(f"{target}_"): x.spec for x in existing if is_app_process(x.spec)}):
+        error = FailedPrecondition(f"cannot promote to {target}: it isn't deployed, or you have no access to it")
+        error.add_note(f"deploy it once from its directory, with `swarmctl deploy --name {target}`")
+        raise error
+    await check_not_deploying(context, target)
+    build, release, is_trusted = await _fetch_build(context, source, target)
+    # A command from the variable belongs to its application, and not to the build.
+    if is_own := await _runs_release_variable(context, source, build):
+        del build[RELEASE]
+    if RELEASE in current.keys() - build.keys() and (is_own or await _runs_release_variable(context, target, current)):
+        task = next(iter(build.values())).task
+        build[RELEASE] = with_image(current[RELEASE], task.container.image, task.placement.platforms)
+    elif is_own:
+        context.output.print_to_stderr(f"warning: no release command runs, because only {source} has {RELEASE_COMMAND}")
+    specs = list(promote_processes(build, current, target).values())
+    admin_only = await fetch_admin_only(context, specs)
+    for spec in specs:
+        if (privilege := admin_only.describe(spec)) and not is_trusted:
+            denial = PermissionDenied(
+                f"cannot promote {source}: operators can change its build, and {spec.annotations.name} {privilege}"
+            )
+            denial.add_note(f"as an admin, run `swarmctl app share {target}`, or deploy {target} from its directory")
+            raise denial
+    context.output.print_to_stderr(f"{target}: {release.source}")
+    copies: dict[str, str] = {}
+    await release_build(
+        deployment, release, existing, [await _with_own_image(context, x, target, copies) for x in specs]
+    )
+
+
+async def _fetch_build(context: Context, app: str, target: str) -> tuple[dict[str, ServiceSpec], ReleasePlan, bool]:
+    """Return an application's processes, the release that promotes them, and whether only admins could write them."""
+    live = {each.name: each.spec for each in await fetch_app_processes(context, app)}
+    history = await context.client.releases.list(app)
+    current = find_current_release(history)
+    if current is None or current.state is not ReleaseState.SUCCEEDED:
+        raise _build_source_error(app, "its last deployment hasn't succeeded")
+    specs = {name: spec for name, spec in live.items() if not is_unscheduled_job(spec) and name in current.images}
+    if not specs or any(current.images[name] != spec.task.container.image for name, spec in specs.items()):
+        raise _build_source_error(app, f"it doesn't run the images of release {current.number}")
+    # A rollback leaves one-time jobs at the newer version, so read them from the release that deployed the code.
+    origin = next((each for each in history if each.number == (current.origin or current.restores)), current)
+    reply = await context.client.releases.get(app, origin.number)
+    recorded = {} if reply.plan is None else reply.plan.specs
+    images = {_get_digest(each): each.task.container.image for each in (*live.values(), *specs.values())}
+    for name, job in (live if origin.restores else recorded).items():
+        if is_unscheduled_job(job) and is_app_process(job):
+            if origin.restores or _get_digest(job) not in images:  # A plan can name the image of any stack.
+                raise _build_source_error(app, f"the version of {name} that belongs to its code is unknown")
+            built = with_image(job, images[_get_digest(job)], job.task.placement.platforms)
+            specs[name] = with_build(live.get(name, job), built)
+    admin_only = await fetch_admin_only(context, specs.values())
+    is_trusted = not reply.untrusted_author and all(
+        admin_only.describe(each) and not find_image_stack(each.task.container.image) for each in specs.values()
+    )
+    release = ReleasePlan(
+        stack=target,
+        source=f"promotion of release {current.number} of {app}",
+        runtimes={target + name.removeprefix(app): text for name, text in current.runtimes.items()},
+        commit=current.commit,
+        commit_message=current.commit_message,
+        is_dirty=current.is_dirty,
+    )
+    return {name.removeprefix(f"{app}_"): spec for name, spec in specs.items()}, release, is_trusted
+
+
+def _get_digest(spec: ServiceSpec) -> str:
+    return split_image(spec.task.container.image)[2] or spec.task.container.image
+
+
+def _build_source_error(app: str, reason: str) -> FailedPrecondition:
+    error = FailedPrecondition(f"cannot promote {app}: {reason}")
+    error.add_note(f"review `swarmctl stack history {app}`, and deploy {app} again")
+    return error
+
+
+async def _runs_release_variable(context: Context, app: str, processes: Processes) -> bool:
+    if RELEASE not in processes:
+        return False
+    command = (await fetch_variables(context.client, app)).environment.get(RELEASE_COMMAND, "").strip()
+    container = processes[RELEASE].task.container
+    return bool(command) and any(each.strip().endswith(command) for each in (*container.command, *container.args)[-1:])
+
+
+async def _with_own_image(context: Context, spec: ServiceSpec, app: str, copies: dict[str, str]) -> ServiceSpec:
+    """Return a spec whose image the application may use. ``copies`` caches the references of copied images."""
+    image = spec.task.container.image
+    if not (find_image_stack(image) or is_confined(spec.task)):
+        return spec
+    if image not in copies:
+        copies[image] = await copy_image_to_stack(context, image, app)
+    return with_image(spec, copies[image], spec.task.placement.platforms)
