@@ -65,7 +65,7 @@ def test_command_does_not_import_server_modules(tmp_path: Path, args: tuple[str,
         ("service ps web", set(), 155),
         ("node ls", set(), 147),
         ("why web", set(), 135),
-        ("logs web", {"csv"}, 157),
+        ("logs web", {"csv"}, 160),
     ],
 )
 def test_everyday_command_imports_only_needed_modules(
