@@ -313,8 +313,12 @@ class Client:
         streams: Iterable[LogStream] = (),
         grep: str = "",
         include_removed: bool = False,
+        requests: bool = False,
     ) -> AsyncGenerator[LogBatch, None]:
-        """Yield batches of log lines as they arrive. ``missing`` lists the nodes that didn't respond."""
+        """Yield batches of log lines as they arrive. ``missing`` lists the nodes that didn't respond.
+
+        With ``requests``, the lines are the services' HTTP requests, which gateways record from now on for an hour.
+        """
         from swarmbus.client import log_lines  # noqa: PLC0415 - slow to import
         from swarmbus.kit.messages import logs  # noqa: PLC0415 - slow to import
 
@@ -341,6 +345,7 @@ class Client:
             since=since,
             grep=grep,
             grep_tail=tail if grep else -1,
+            requests=requests,
         )
         request = logs.SubscribeLogs(selector=selector, options=options)
         if unknown and options.follow:

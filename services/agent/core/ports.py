@@ -36,7 +36,7 @@ class PortNeed(Value, frozen=True, kw_only=True):
 
 def get_required_ports(spec: SpecVersion) -> tuple[PortNeed, ...]:
     """Return the ports that a task with this spec must listen on, in endpoint order."""
-    return tuple(
+    needs = (
         PortNeed(
             name=port.name,
             target_port=port.target_port,
@@ -46,6 +46,7 @@ def get_required_ports(spec: SpecVersion) -> tuple[PortNeed, ...]:
         )
         for port in spec.endpoint.ports
     )
+    return tuple(dict.fromkeys(needs))  # Published ports with the same name and target share one listener.
 
 
 def format_port_placeholder(name: str) -> str:

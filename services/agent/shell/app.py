@@ -48,6 +48,7 @@ from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.lifecycle.app import AppDependencies, DeferredReadinessMixin
+from swarmbus.kit.messages.logs import ACCESS_LOG
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.subnets import build_subnet_report
 from swarmbus.kit.model.objects import NodeDescription
@@ -227,6 +228,7 @@ class AgentApp(DeferredReadinessMixin):
             outbox=outbox,
             credentials=self._credentials,
             describe=self.describe_node,
+            access_log=self._settings.state_dir / ACCESS_LOG,
             on_node=self._foreign_writers.update_node,
             storage=self._storage,
             usage=self._usage,

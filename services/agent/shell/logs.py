@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from operator import itemgetter
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -21,11 +22,19 @@ from swarmbus.agent.core.log_retention import LogSource, find_matching_refs
 from swarmbus.agent.drivers.api import Line
 from swarmbus.agent.shell.log_reading import Batches, read_matching_lines, read_task_log
 from swarmbus.agent.shell.outbox import publish_output_with_retry
+from swarmbus.agent.shell.request_log import read_request_log
 from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages import logs
-from swarmbus.kit.messages.logs import LogLine, LogOptions, LogRequest, PublishLogs, RemovedLogSearch
+from swarmbus.kit.messages.logs import (
+    LogLine,
+    LogOptions,
+    LogRequest,
+    PublishLogs,
+    RemovedLogSearch,
+    parse_request_source,
+)
 from swarmbus.kit.model.ids import NodeId, SubscriptionId, TaskId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.line_pattern import LinePattern, SlowPattern
@@ -53,7 +62,10 @@ class TaskLogPublisher:
     The subscriptions close when the session does, and the dispatcher requests them again in the next session.
     """
 
-    def __init__(self, *, connection: Connection, tasks: TaskRunner, node_id: NodeId, owner: TaskOwner) -> None:
+    def __init__(
+        self, *, connection: Connection, tasks: TaskRunner, node_id: NodeId, owner: TaskOwner, access_log: Path
+    ) -> None:
+        self._access_log = access_log
         self._connection = connection
         self._tasks = tasks
         self._node_id = node_id
@@ -80,7 +92,9 @@ class TaskLogPublisher:
             self._start_subscription(request)
 
     def _start_subscription(self, request: LogRequest) -> None:
-        subscription = _LogSubscription(request, self._connection, self._tasks, self._node_id, self._owner)
+        subscription = _LogSubscription(
+            request, self._connection, self._tasks, self._node_id, self._owner, self._access_log
+        )
         self._subscriptions[request.subscription_id] = subscription
         subscription.start(lambda: self._subscriptions.pop(request.subscription_id, None))
 
@@ -99,8 +113,15 @@ class _LogSubscription:
     """One client's subscription to the logs of a set of tasks."""
 
     def __init__(
-        self, request: LogRequest, connection: Connection, tasks: TaskRunner, node_id: NodeId, owner: TaskOwner
+        self,
+        request: LogRequest,
+        connection: Connection,
+        tasks: TaskRunner,
+        node_id: NodeId,
+        owner: TaskOwner,
+        access_log: Path,
     ) -> None:
+        self._access_log = access_log
         self._id = request.subscription_id
         self._options = request.options
         self._connection = connection
@@ -148,6 +169,11 @@ class _LogSubscription:
             self._changed.notify_all()
 
     async def _read_listed_task(self, task_id: TaskId, options: LogOptions) -> None:
+        if options.requests:
+            await self._read_task(
+                LogSource(task_id=task_id, service_id=parse_request_source(task_id), service_name=""), options
+            )
+            return
         archive = self._tasks.log_archive
         # Wait briefly for an unknown task. A log request for a new task can arrive before the task's assignment, which
         # the dispatcher sends on another stream.
@@ -213,6 +239,8 @@ class _LogSubscription:
 
     def _open_log(self, task_id: TaskId, options: LogOptions) -> Batches:
         read = partial(read_task_log, self._tasks, task_id)
+        if options.requests:
+            read = partial(read_request_log, self._access_log, parse_request_source(task_id))
         entry = self._tasks.entries.get(task_id)
         if self._pattern is not None:
             return read_matching_lines(read, options, self._pattern)

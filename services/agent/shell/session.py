@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -113,7 +114,9 @@ class DispatcherSession:
         image_copier: ImageCopier,
         addr: str,
         local_addr: str,
+        access_log: Path,
     ) -> None:
+        self._access_log = access_log
         self._runtime = runtime
         self._link = link
         self._tasks = tasks
@@ -358,7 +361,11 @@ class _SessionAttempt:
         )
         tasks, runtime = session._tasks, session._runtime
         logs = TaskLogPublisher(
-            connection=connection, tasks=tasks, node_id=runtime.node.facts.node_id, owner=self._owner
+            connection=connection,
+            tasks=tasks,
+            node_id=runtime.node.facts.node_id,
+            owner=self._owner,
+            access_log=session._access_log,
         )
         execs = ExecRelay(
             connection=connection, tasks=tasks, clock=runtime.clock, node_addr=session._local_addr, owner=self._owner

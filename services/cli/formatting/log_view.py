@@ -43,19 +43,25 @@ class TaskLogPrinter:
         raw: bool,
         as_json: bool = False,
         resolve: bool = True,
+        requests: bool = False,
     ) -> None:
         self.incomplete = False
         """True if any node failed to return its logs."""
         self._output = output
         self._services = services
         self._nodes = nodes
-        self._timestamps = timestamps
+        self._timestamps = timestamps or requests
+        self._requests = requests
         self._raw = raw
         self._as_json = as_json
         self._resolve = resolve
         self._width = 0
 
     def show(self, batch: LogBatch) -> None:
+        if batch.recording == "started":
+            self._output.print_to_stderr(
+                "recording requests from now on, until an hour after the last `logs --requests`"
+            )
         previous: LogStream | None = None
         for line in batch.lines:
             if self._as_json:
@@ -85,7 +91,7 @@ class TaskLogPrinter:
             "time": _format_timestamp(line.timestamp, "microseconds"),
             "service": self._get_service_name(line),
             "slot": line.slot,
-            "task": line.task_id,
+            "task": "" if self._requests else line.task_id,
             "node": self._nodes.get(line.node_id, line.node_id),
             "stream": line.stream.value,
             "message": line.data.decode(errors="replace"),
@@ -100,7 +106,8 @@ class TaskLogPrinter:
         if self._raw:
             return when
         node = self._nodes.get(line.node_id, line.node_id)
-        name = replace_control_chars(f"{self._get_service_name(line)}.{line.slot or node}@{node}")
+        source = "router" if self._requests else line.slot or node
+        name = replace_control_chars(f"{self._get_service_name(line)}.{source}@{node}")
         self._width = max(self._width, len(name))
         return f"{when}{name:<{self._width}} | "
 
@@ -158,7 +165,7 @@ async def sort_by_time(
         deadline = loop.time() + BACKLOG_TIMEOUT_S
         while batch is not None:
             lines = backlog.add(batch.lines)
-            if lines or batch.missing or batch.unsearched:
+            if lines or batch.missing or batch.unsearched or batch.recording:
                 yield replace(batch, lines=lines)
             pending = owner.spawn("next", _next_log_batch(batches))
             if follow:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import AsyncExitStack
 from functools import cache
 
 from msgspec.structs import replace
@@ -17,6 +18,8 @@ from swarmbus.dispatcher.core.brokers.removed_logs import list_nodes_to_search
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.agents import AgentStreams
+from swarmbus.dispatcher.shell.request_recording import RequestRecording
+from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages.logs import LogBatch, LogLine, LogRequest, PublishLogs, SubscribeLogs
@@ -54,11 +57,12 @@ class _LogLineBuffer:
 class LogStreams:
     """All log subscriptions of one leadership term."""
 
-    def __init__(self, state: StoreState, ids: IdSource, agents: AgentStreams) -> None:
+    def __init__(self, state: StoreState, ids: IdSource, agents: AgentStreams, routing: RoutingTablePublisher) -> None:
         self._state = state
         self._ids = ids
         self._agents = agents
         self._broker = LogBroker()
+        self.recording = RequestRecording(routing)
         self.wake_ups = StreamSignalGroup()
         self._outboxes: dict[SubscriptionId, _LogLineBuffer] = {}
 
@@ -71,11 +75,15 @@ class LogStreams:
         await asyncio.gather(*map(self._agents.wait_for_session, sorted(absent)))
         subscription = SubscriptionId(self._ids.new("subscription"))
         outbox = _LogLineBuffer(self.wake_ups.add())
+        cleanup = AsyncExitStack()
         try:
             requests = broker.subscribe(self._state, subscription, request, can_read)
             requests += broker.search_removed_tasks(self._state, subscription, self._agents.get_connected_nodes())
             self._outboxes[subscription] = outbox
             self._send_requests(requests)
+            if request.options.requests:
+                recording = self.recording.record(broker.list_request_services(subscription))
+                yield LogBatch(recording="started" if await cleanup.enter_async_context(recording) else "continued")
             while True:
                 batch = replace(broker.pop_notices(self._state, subscription), lines=outbox.pop_all())
                 if batch != LogBatch():
@@ -89,6 +97,7 @@ class LogStreams:
             self._outboxes.pop(subscription, None)
             outbox.has_space.set()
             self._send_requests(broker.unsubscribe(subscription))
+            await cleanup.aclose()
 
     async def publish(self, context: Context, batch: PublishLogs) -> Empty:
         outbox = self._outboxes.get(get_user_subscription_id(batch.subscription_id))

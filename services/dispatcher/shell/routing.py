@@ -136,6 +136,10 @@ class RoutingTablePublisher:
             return True  # The routes change only after the allocator has copied the ports.
         return self._gateways.is_shutdown_deferred(TaskId(service))
 
+    def set_request_logging(self, service: ServiceId, *, is_logged: bool) -> None:
+        self._routes.builder.set_request_logging(service, is_logged=is_logged)
+        self._wake()
+
     def remove_node(self, node: NodeId) -> None:
         self.outdated_gateways.discard(node)
         self._gateways.remove_gateway(node)
@@ -182,9 +186,9 @@ class RoutingTablePublisher:
             ):
                 self._release(task)
 
-    async def wait_for_gateways(self, node: NodeId) -> None:
-        """Wait until every gateway has applied the current state of a node's tasks, or has timed out."""
-        waiter_id = TaskId(f"tasks of {node}")
+    async def wait_for_gateways(self, owner: NodeId | ServiceId) -> None:
+        """Wait until every gateway has applied the current state of a node or a service, or has timed out."""
+        waiter_id = TaskId(f"tasks of {owner}")
         done = self._gateway_waiters.setdefault(waiter_id, asyncio.Event())
         self._gateways.defer_task_shutdown(waiter_id, self._clock.wall())
         self._routes.builder.is_urgent = True

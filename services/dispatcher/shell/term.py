@@ -142,7 +142,7 @@ class LeaderTerm:
         self.planning.loop(AutoscaleLoop).gaps.outdated_gateways = self.routing.gateways_without_reports
         self.planning.loop(CanaryLoop).gateways_without_reports = self.routing.gateways_without_reports
         self.intake.record_gateway_load = self.routing.record_gateway_load
-        self.logs = LogStreams(state, runtime.ids, self.agents)
+        self.logs = LogStreams(state, runtime.ids, self.agents, self.routing)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
         self.storage = NodeStorageBroker(state, runtime.ids, self.agents)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
@@ -205,6 +205,7 @@ class LeaderTerm:
         self.agents.turns.close()
         self.routing.fail_streams(why)
         self.logs.wake_ups.fail(why)
+        self.logs.recording.close()
         self.history.wake_ups.fail(why)
         self.exec_streams.wake_ups.fail(why)
         self.storage.close(why)

@@ -27,11 +27,12 @@ from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.mesh.connector import ACCEPTED, REJECTED
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, READ, Timer
-from swarmbus.gateway.plane.transport.relay import FIRST_READ_BYTES, RelayEndpoint
+from swarmbus.gateway.plane.transport.relay import RelayEndpoint
 from swarmbus.gateway.plane.transport.sockets import was_last_activity_send
 from swarmbus.gateway.plane.transport.tls_stream import TlsStream
 
 HEADER_TIMEOUT_S = 3.0
+FIRST_READ_BYTES = len(b"HTTP/1.1 5")
 
 
 def send_rejection(client: FramedTlsSocket) -> None:
@@ -192,7 +193,8 @@ class TcpProxyFlow(BackendDialer):
         self._record_connect_success(self._target)
         self._tried = ()
         client = self._client
-        is_raw = isinstance(client, socket.socket) and isinstance(upstream, socket.socket)
+        is_logged = self.published.settings.logged_as and self._only is None
+        is_raw = isinstance(client, socket.socket) and isinstance(upstream, socket.socket) and not is_logged
         client_side = self.client_side = RelayEndpoint(client, connections.shared, self, is_raw=is_raw)
         upstream_side = self.upstream_side = RelayEndpoint(upstream, connections.shared, self, is_raw=is_raw)
         client_side.peer = upstream_side
@@ -203,7 +205,12 @@ class TcpProxyFlow(BackendDialer):
             upstream_side.queue_initial_bytes(ACCEPTED)
         self._meter.record_sent(self._target)
         # A connection that another gateway relayed here isn't inspected, because that gateway counts it.
-        if self._only is None and not is_raw:
+        if is_logged:
+            from swarmbus.gateway.plane.request_tap import RequestTap  # noqa: PLC0415 - few ports are logged
+
+            tap = RequestTap(connections, self.published, self._source.host, self._target.task_id, self._record_outcome)
+            client_side.on_first_read, upstream_side.on_first_read = tap.on_client_data, tap.on_task_data
+        elif self._only is None and not is_raw:
             upstream_side.on_first_read = self._record_outcome
         on_upstream_event = self._sample_first_response if is_raw and self._only is None else upstream_side.on_event
         connections.loop.set_handler(upstream.fileno(), on_upstream_event)
@@ -235,8 +242,9 @@ class TcpProxyFlow(BackendDialer):
         """
         client = self.client_side
         assert client is not None, "an established connection has two sides"
-        client.peer.on_first_read = None
-        status = start[-2:] if start and start.startswith(b"HTTP/1.") else b""
+        if client.on_first_read is None:  # Otherwise, a tap needs the later reads too.
+            client.peer.on_first_read = None
+        status = start[:FIRST_READ_BYTES][-2:] if start and start.startswith(b"HTTP/1.") else b""
         is_error = status == b" 5" if start else not client.ended and (start is None or client.bytes_transferred > 0)
         self._meter.record_response(is_error, is_timed=False, is_client_error=status == b" 4")
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from swarmbus import VERSION
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.shell import default_socket, ingress
-from swarmbus.gateway.shell.data_plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool
+from swarmbus.gateway.shell.data_plane_workers import Confirmed, DataPlaneWorkerPool
 from swarmbus.gateway.shell.dns import DnsServer
 from swarmbus.gateway.shell.manager_methods import reject_manager_methods
 from swarmbus.gateway.shell.mesh_addresses import MeshAddressFile
@@ -31,6 +31,7 @@ from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import control, routes
 from swarmbus.kit.messages.control import VersionReply
+from swarmbus.kit.messages.logs import ACCESS_LOG
 from swarmbus.kit.messages.method import PROTOCOL, Empty
 from swarmbus.kit.messages.routes import IngressStatus, Route
 from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX

@@ -41,6 +41,7 @@ from swarmbus.gateway.shell.shared_ports import ShareablePortCache
 from swarmbus.gateway.shell.traffic_reports import TrafficCollector
 from swarmbus.gateway.shell.transparent_proxy import TransparentProxyRules
 from swarmbus.gateway.shell.worker_link import SILENT_S, WorkerLink
+from swarmbus.kit.messages.logs import ACCESS_LOG
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.runtime.clock import Clock
@@ -51,7 +52,6 @@ from swarmbus.kit.runtime.host.processes import wait_for_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
-ACCESS_LOG = "access.log"
 BIND_RETRY_S = 1.0
 BIND_RETRY_MAX_S = 30.0
 COUNTS_WAIT_S = 1.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -18,6 +18,12 @@ PATTERN_LENGTH_MAX = 1024
 REFS_MAX = 1000
 LINE_BYTES_MAX = 32 << 20
 """Readers reassemble a line from its fragments up to this size. A longer line is split."""
+ACCESS_LOG = "access.log"
+"""The file in a node's state directory that gateways log requests to."""
+RECORDING_S = 3600.0
+"""How long gateways keep logging a service's requests after their last reader has left."""
+REQUESTS_MAX = 1500
+"""The number of a service's earlier requests that one node sends."""
 
 
 class LogSelector(Value, frozen=True, kw_only=True):
@@ -60,6 +66,8 @@ class LogOptions(Value, frozen=True, kw_only=True):
     This is separate from ``tail`` because a node that doesn't support ``grep`` must send all lines, for the client to
     search.
     """
+    requests: bool = False
+    """Whether to send the HTTP requests that gateways received for the selected services, instead of task output."""
 
 
 class LogLine(Value, frozen=True, kw_only=True):
@@ -140,6 +148,17 @@ class LogBatch(Value, frozen=True, kw_only=True):
     """Unavailable nodes that have none of the selected tasks, but may have the logs of removed ones."""
     found_refs: tuple[str, ...] = ()
     """The selector's ``removed_refs`` for which a node has a log, even if none of its lines were selected."""
+    recording: Literal["", "started", "continued"] = ""
+    """In the first batch of a request log, whether gateways were already recording. An older leader doesn't set it."""
+
+
+def format_request_source(service: ServiceId, node: NodeId) -> TaskId:
+    """Return the placeholder task ID of the requests that one node received for a service."""
+    return TaskId(f"{service}@{node}")
+
+
+def parse_request_source(source: TaskId) -> ServiceId:
+    return ServiceId(source.partition("@")[0])
 
 
 def build_slow_pattern_error() -> InvalidArgument:

@@ -135,6 +135,8 @@ class Route(Value, frozen=True, kw_only=True):
 
     A gateway resets the port's connections to all other tasks.
     """
+    is_logged: bool = False
+    """Whether a user has requested the service's request log, so that gateways log even without ``access-log``."""
 
     @property
     def has_single_backend(self) -> bool:

@@ -356,7 +356,7 @@ def test_access_log_omits_secrets(nodes: Nodes, tmp_path: Path) -> None:
     assert first.pop("time").endswith("+00:00")
     assert first.pop("duration_s") >= 0
     assert first == {
-        "protocol": "HTTP/1.1",
+        "protocol": "HTTP/1.1", "service_id": "",
         "service": "shop", "client": HOST, "method": "GET", "host": "shop.example", "path": "/cart", "status": 200,
         "bytes": len("/cart?token=secret"), "task": "t",
     }  # fmt: skip

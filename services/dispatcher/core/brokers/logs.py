@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.brokers.removed_logs import SEARCH_SUFFIX, LogPermission, RemovedTaskSearch
-from swarmbus.kit.errors import NotFound, PermissionDenied
+from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.log_cursor import LogCursor
 from swarmbus.kit.messages.logs import (
     LogBatch,
@@ -25,8 +25,9 @@ from swarmbus.kit.messages.logs import (
     PublishLogs,
     SubscribeLogs,
     build_slow_pattern_error,
+    format_request_source,
 )
-from swarmbus.kit.model.ids import NodeId, SubscriptionId, TaskId
+from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -85,8 +86,13 @@ class LogBroker:
             )
         subscription = _Subscription(request=request, can_read=can_read)
         self._subscriptions[subscription_id] = subscription
-        for task in _selected_tasks(view, request):
-            self._add_task(subscription, task)
+        if request.options.requests:
+            for each in view.nodes.values():
+                if each.status.state is not NodeState.DOWN:
+                    self._add_gateway(subscription_id, each.id)
+        else:
+            for task in _selected_tasks(view, request):
+                self._add_task(subscription, task)
         for node in subscription.requested:
             if _is_node_unavailable(view.nodes.get(node), request):
                 self._mark_node_unavailable(subscription, node)
@@ -94,6 +100,17 @@ class LogBroker:
             (node, self._build_log_request(subscription_id, subscription, tasks))
             for node, tasks in subscription.requested.items()
         ]
+
+    def list_request_services(self, subscription_id: SubscriptionId) -> list[ServiceId]:
+        """Return the selected services whose requests the user may read."""
+        subscription = self._subscriptions[subscription_id]
+        selected, can_read = subscription.request.selector.service_ids, subscription.can_read
+        return [each for each in dict.fromkeys(selected) if can_read is None or can_read(each)]
+
+    def _add_gateway(self, subscription_id: SubscriptionId, node: NodeId) -> None:
+        subscription = self._subscriptions[subscription_id]
+        if sources := [format_request_source(each, node) for each in self.list_request_services(subscription_id)]:
+            subscription.requested[node], subscription.waiting[node] = dict.fromkeys(sources), None
 
     def search_removed_tasks(
         self, view: StoreView, subscription_id: SubscriptionId, connected: Container[NodeId]
@@ -151,6 +168,8 @@ class LogBroker:
         for subscription_id, subscription in self._subscriptions.items():
             if subscription.search is not None:
                 requests += subscription.search.resume(node)
+            if subscription.request.options.requests and subscription.request.options.follow:
+                self._add_gateway(subscription_id, node)
             tasks = subscription.requested.get(node)
             if tasks and (subscription.request.options.follow or node in subscription.waiting):
                 subscription.waiting[node] = None
@@ -178,6 +197,7 @@ class LogBroker:
                 subscription.cursor.remove(task.id)
             elif (
                 subscription.request.options.follow
+                and not subscription.request.options.requests
                 and task.id not in known
                 and _matches_selector(subscription.request, task)
             ):
@@ -264,6 +284,8 @@ def _is_node_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
 
 def _validate_log_selector(view: StoreView, request: SubscribeLogs) -> None:
     selector = request.selector
+    if request.options.requests and (selector.task_ids or selector.node_ids or selector.include_removed):
+        raise InvalidArgument.at("selector", "must have only existing services for a request log")
     for noun, ids, known in (
         ("service", selector.service_ids, view.services),
         ("task", selector.task_ids, view.tasks),

@@ -116,6 +116,7 @@ class RouteTableBuilder:
         After a leader change, gateways reconnect over many seconds. Until then, their tasks would be unreachable.
         """
         self._discovery_nodes: set[NodeId] = set()
+        self._logged: set[ServiceId] = set()
         self._ingress_config = _cluster_ingress_config(view)
         self.epoch = 0
         if not is_deferred:
@@ -160,6 +161,10 @@ class RouteTableBuilder:
         if is_single or _is_running(old) or _is_running(new):
             self._stale[service_id] = None
             self.is_urgent |= is_single or any(route.hold_s and not route.backends for route in routes)
+
+    def set_request_logging(self, service_id: ServiceId, *, is_logged: bool) -> None:
+        (self._logged.add if is_logged else self._logged.discard)(service_id)
+        self._stale[service_id] = None
 
     def _list_routes(self, service_id: ServiceId) -> list[Route]:
         return [self._routes[key] for key in self._of_service.get(service_id, ()) if key in self._routes]
@@ -400,6 +405,7 @@ class RouteTableBuilder:
                 is_watched=autoscale is not None or canary is not None,
                 hold_s=get_wake_timeout_s(port.ingress) if autoscale and not autoscale.min_replicas else 0.0,
                 is_asleep=is_asleep(service),
+                is_logged=service.id in self._logged,
                 stack=objects.get_stack_name(service) if http and http.basic_auth_secret else "",
                 canary_version=0 if canary is None else service.spec_version,
                 canary_percent=0.0 if canary is None else canary.percent,

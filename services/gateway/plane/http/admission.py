@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import os
-from pathlib import Path
 
 from swarmbus.gateway.core.http.headers import (
     BadRequest,
@@ -109,9 +108,9 @@ def _open_rate_limit_table(path: str) -> ClientRateLimiter:
 class AccessLogEntry:
     __slots__ = ("_client", "_connections", "_request", "_service", "_started_at", "admission", "body_bytes")
 
-    def __init__(self, connections: ConnectionTracker, service: str, request: Request, client: str) -> None:
+    def __init__(self, connections: ConnectionTracker, service: PublishedPort, request: Request, client: str) -> None:
         self._connections = connections
-        self._service = service
+        self._service = service.settings.logged_as, service.scaling.service_id
         self._request = request
         self._client = client
         self._started_at = connections.loop.now
@@ -121,15 +120,9 @@ class AccessLogEntry:
 
     def write(self, status: int, task: str, *, broke_off: bool) -> None:
         connections, request = self._connections, self._request
-        if not connections.files.access_log:
-            return
-        if connections.access_log is None:
-            from swarmbus.gateway.plane.resources.access_log import AccessLog  # noqa: PLC0415 - imported on demand, because few ports have an access log
-
-            connections.access_log = AccessLog(connections.loop, Path(connections.files.access_log))
-        connections.access_log.add(
+        connections.log_request(
+            *self._service,
             {
-                "service": self._service,
                 "client": self._client,
                 "method": request.method.decode("latin-1"),
                 "host": request.known.get(b"host", b"").decode("latin-1"),
@@ -141,5 +134,5 @@ class AccessLogEntry:
                 "protocol": "HTTP/" + request.version.decode(),
                 **({"user": self.admission.user} if self.admission is not None and self.admission.user else {}),
                 **({"broke_off": True} if broke_off else {}),
-            }
+            },
         )

@@ -407,7 +407,7 @@ class HttpProxyFlow(ABC):
         settings, policy, admission = service.settings, service.policy, None
         visitor = self._exchanges.forwarding.identify(request.known)
         if settings.logged_as:
-            self._entry = AccessLogEntry(self._connections, settings.logged_as, request, visitor.address)
+            self._entry = AccessLogEntry(self._connections, service, request, visitor.address)
         if policy is not None:
             admission = self._exchanges.admission = Admission(request, visitor)
             if self._entry is not None:

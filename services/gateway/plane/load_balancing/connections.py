@@ -142,6 +142,15 @@ class ConnectionTracker:
         self._pauses = 0
         self._idle_check_scheduled = False
 
+    def log_request(self, service: str, service_id: str, fields: dict[str, object]) -> None:
+        if not self.files.access_log:
+            return
+        if self.access_log is None:
+            from swarmbus.gateway.plane.resources.access_log import AccessLog  # noqa: PLC0415 - imported on demand, because few ports have an access log
+
+            self.access_log = AccessLog(self.loop, self.files.access_log)
+        self.access_log.add({"service": service, "service_id": service_id, **fields})
+
     def start_flow(self, flow: ProxiedFlow, start: Callable[[], None]) -> None:
         self.add(flow)
         self.loop.run_catching_errors(start)

@@ -1,4 +1,4 @@
-"""The node's access log, with one JSON line for each request on a port that has the ``access-log`` option.
+"""The node's access log, with one JSON line for each request that ``access-log`` or ``logs --requests`` selects.
 
 All workers write to the same file. Writes happen in a thread, so that a slow disk never delays a client.
 
@@ -29,9 +29,9 @@ FLUSH_TIMEOUT_S = 1.0
 
 
 class AccessLog:
-    def __init__(self, loop: EpollEventLoop, path: Path) -> None:
+    def __init__(self, loop: EpollEventLoop, path: Path | str) -> None:
         self._loop = loop
-        self._path = path
+        self._path = Path(path)
         self._lines: list[str] = []
         self._length = 0
         self._dropped = 0

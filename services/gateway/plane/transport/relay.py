@@ -42,7 +42,7 @@ _SPLICE_FLAGS = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 READ_OR_GONE = READ | GONE
 READ_AND_WRITE = READ | WRITE
-FIRST_READ_BYTES = len(b"HTTP/1.1 5")
+SAMPLE_BYTES = 2048
 read, write = os.read, os.write
 
 
@@ -178,7 +178,7 @@ class RelayEndpoint:
         self.bytes_transferred = 0
         """The number of bytes forwarded from this side to the peer."""
         self.on_first_read: Callable[[bytes | None], None] | None = None
-        """Receives the start of this side's data, which is empty at EOF and None after an error. Only for TLS."""
+        """Until it is cleared, receives the start of each read: empty at EOF, None after an error. Not if ``is_raw``."""
 
     def queue_initial_bytes(self, data: bytes) -> None:
         """Queue bytes from the gateway to send to the peer before any relayed data.
@@ -283,7 +283,7 @@ class RelayEndpoint:
         sock, view = self._sock, self._shared.view if self._is_raw else self._shared.tls_view
         count = sock.recv_frames_into(view) if isinstance(sock, FramedTlsSocket) else sock.recv_into(view)
         if self.on_first_read is not None:
-            self.on_first_read(view[: min(count, FIRST_READ_BYTES)].tobytes())
+            self.on_first_read(view[: min(count, SAMPLE_BYTES)].tobytes())
         if count == 0:
             self.ended = True
             return True
