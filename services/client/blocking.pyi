@@ -366,4 +366,5 @@ class BlockingClient:
         streams: Iterable[LogStream] = (),
         grep: str = "",
         include_removed: bool = False,
+        requests: bool = False,
     ) -> Iterator[LogBatch]: ...

@@ -69,7 +69,7 @@ class _RotatedFile:
     def read_lines(self) -> bytes:
         """Return the next complete lines. Blocks."""
         is_replaced = False
-        with suppress(FileNotFoundError):  # Check before reading, because a replaced file gets no more lines.
+        with suppress(FileNotFoundError):  # Check before reading, because a replaced file no longer grows.
             current = self._path.stat()
             is_replaced = self._file is None or not os.path.samestat(current, os.fstat(self._file.fileno()))
         data = b"" if self._file is None else self._file.read(READ_BYTES)

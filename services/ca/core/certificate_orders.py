@@ -53,7 +53,7 @@ class CertificateOrderPlan(Struct, frozen=True, kw_only=True):
 def plan_orders(view: StoreView, now: float) -> CertificateOrderPlan:
     """Plan the certificate orders. The plan is empty if the cluster has no ACME server configured."""
     cluster = view.cluster
-    if cluster is None or not (cluster.spec.acme.directory and cluster.spec.acme.contact):
+    if cluster is None or not cluster.spec.acme.directory:
         return CertificateOrderPlan()
     if is_paused(cluster, Activity.CERTIFICATES):
         return CertificateOrderPlan()

@@ -121,7 +121,7 @@ class AcmeClient:
 
     async def register_account(self, contact: str) -> str:
         """Create an account, or find the existing one for this key, and return its URL."""
-        payload = {"termsOfServiceAgreed": True, "contact": [f"mailto:{contact}"]}
+        payload = {"termsOfServiceAgreed": True, **({"contact": [f"mailto:{contact}"]} if contact else {})}
         response = await self._post((await self._get_endpoints()).new_account, payload)
         self._account = _require_location_header(response)
         return self._account

@@ -14,7 +14,7 @@ from swarmbus.cli.framework.parser import (
     add_hidden_flag_alias,
 )
 from swarmbus.kit.model import parsing as text
-from swarmbus.kit.model.cluster_specs import ClusterSpec
+from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, ClusterSpec
 from swarmbus.spec.error_collector import ErrorCollector
 
 
@@ -160,7 +160,7 @@ SETTINGS = (
         "acme",
         "directory",
         _parse_as_string,
-        "ACME server that issues certificates for ports with tls=auto",
+        "ACME server that issues automatic certificates, whose terms of service you accept; empty turns them off",
     ),
     ClusterSettingFlag(
         "--acme-contact",
@@ -168,7 +168,7 @@ SETTINGS = (
         "acme",
         "contact",
         _parse_as_string,
-        "contact email address for the ACME server; by setting it, you agree to the server's terms of service",
+        "contact email address for the ACME server",
     ),
     ClusterSettingFlag(
         "--acme-dns-driver",
@@ -220,4 +220,8 @@ def apply_setting_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
             each.read, getattr(flags, each.argparse_dest), each.flag, getattr(section, each.field)
         )
         spec = replace(spec, **{each.section: replace(section, **{each.field: value})})
+    if flags.acme_directory is not None:
+        labels = {name: text for name, text in spec.annotations.labels.items() if name != ACME_DISABLED_LABEL}
+        labels |= {} if spec.acme.directory else {ACME_DISABLED_LABEL: "true"}
+        spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
     return spec

@@ -103,16 +103,21 @@ class NetworkingConfig(Value, frozen=True, kw_only=True):
     """
 
 
+LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
+ACME_DISABLED_LABEL = "acme-disabled"
+"""The label of a cluster whose admin has cleared the ACME directory, so that no command selects a default."""
+
+
 class AcmeConfig(Value, frozen=True, kw_only=True):
     """Settings for automatic TLS certificates for published ports, using ACME (RFC 8555). Not in SwarmKit.
 
-    No certificates are ordered until both ``directory`` and ``contact`` are set.
+    No certificates are ordered until ``directory`` is set, which accepts the CA's terms of service.
     """
 
     directory: str = ""
     """The HTTPS URL of the ACME server's directory."""
     contact: str = ""
-    """The contact email address. By setting it, you agree to the CA's terms of service."""
+    """The contact email address, which is optional."""
     dns_driver: str = ""
     """An executable on the managers that sets DNS TXT records for ACME challenges.
 

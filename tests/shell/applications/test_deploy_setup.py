@@ -162,7 +162,7 @@ def test_address_with_port_of_operator_is_unapproved(server: ControlServer) -> N
     with_client(lambda client: store(client, is_admin=False, SWARMBUS_PUBLISHED_PORT="30123"))
     assert deploy("--setup") == 0
     unapproved = with_client(lambda client: fetch_variables(client, "shop")).unapproved
-    assert unapproved == {"SWARMBUS_PUBLISHED_PORT", "SITE_URL"}
+    assert unapproved == {"SWARMBUS_PUBLISHED_PORT", "SITE_URL", "@app:derived:SITE_URL"}
 
 
 def test_bug_in_detection_is_only_warning(

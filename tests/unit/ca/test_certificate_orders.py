@@ -84,8 +84,8 @@ def test_certificate_is_ordered_immediately_for_hostname_that_has_none() -> None
     assert plan(site("shop", "Shop.example.org")).due == (DUE,)
 
 
-def test_nothing_is_ordered_without_acme_directory_and_contact() -> None:
-    for acme in (AcmeConfig(), replace(AUTHORITY, contact=""), replace(AUTHORITY, directory="")):
+def test_nothing_is_ordered_without_acme_directory() -> None:
+    for acme in (AcmeConfig(), replace(AUTHORITY, directory="")):
         assert plan(site("shop", "shop.example.org"), acme=acme) == CertificateOrderPlan()
 
 

@@ -77,7 +77,7 @@ def test_ingress_option_error_reports_field_path(ingress: IngressConfig, path: s
     [
         (AcmeConfig(), []),
         (AcmeConfig(directory="https://127.0.0.1:1/dir", contact="ops@example.org"), []),
-        (AcmeConfig(directory="https://127.0.0.1:1/dir"), ["acme.contact"]),
+        (AcmeConfig(directory="https://127.0.0.1:1/dir"), []),
         (AcmeConfig(contact="ops@example.org"), ["acme.directory"]),
         (AcmeConfig(directory="http://127.0.0.1:1/dir", contact="ops@example.org"), ["acme.directory"]),
         (AcmeConfig(directory="https://127.0.0.1:1/dir", contact="mailto:ops"), ["acme.contact"]),

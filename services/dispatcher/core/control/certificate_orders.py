@@ -18,7 +18,7 @@ SET_DNS_DRIVER_COMMAND = swarmctl("cluster update --acme-dns-driver", Placeholde
 
 
 def has_acme_server(view: StoreView) -> bool:
-    return view.cluster is not None and bool(view.cluster.spec.acme.directory and view.cluster.spec.acme.contact)
+    return view.cluster is not None and bool(view.cluster.spec.acme.directory)
 
 
 def acme_setup_problems(view: StoreView, spec: ServiceSpec, already_requested: Container[str]) -> Iterator[Problem]:

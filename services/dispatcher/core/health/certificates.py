@@ -24,7 +24,7 @@ from swarmbus.kit.model.networking.ingress import (
 )
 from swarmbus.kit.model.objects import Secret, Service, get_stack_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
-from swarmbus.kit.model.security.certificates import parse_validity_period
+from swarmbus.kit.model.security.certificates import ORDERED_FROM, find_uncertified_hosts, parse_validity_period
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.state.view import StoreView
@@ -50,13 +50,15 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
     If the ACME order is in progress and hasn't failed, the finding has no remedy.
     """
     orders = {} if view.cluster is None else {order.secret: order for order in view.cluster.certificate_orders}
-    secrets = {each.name.lower() for each in view.secrets.values()}
+    secrets = {each.name.lower(): each.spec for each in view.secrets.values() if not each.superseded_by}
     about = f"service {service.name}"
     for secret, hosts in sorted(get_acme_hosts_by_secret(service.spec).items()):
         order = orders.get(secret)
         state = "has an old certificate" if secret in secrets else "has no certificate"
         subject = f"the certificate for {', '.join(sorted(hosts))}"
-        if order is None and secret in secrets:
+        is_ordered = secret in secrets and ORDERED_FROM in secrets[secret].annotations.labels
+        lacking = find_uncertified_hosts(secrets[secret].data, hosts, now) if is_ordered else ()
+        if order is None and secret in secrets and not lacking:
             continue
         if is_paused(view.cluster, Activity.CERTIFICATES):
             why = ": certificate orders are paused in this rehearsal"
@@ -72,7 +74,10 @@ def find_pending_certificates(view: StoreView, service: Service, now: float) -> 
             again = f"the next attempt is at {at}" if order.not_before > now else "a retry is in progress"
             why = f"; the last attempt failed: {order.problem}"
             remedy = suggest(f"{_suggest_acme_challenge_fix(hosts)}; {again}")
-        yield secret, Issue(about=about, state=state, waits_for=subject + why, **remedy.fields)
+        yield (
+            secret,
+            Issue(about=about, state=state, waits_for=subject + why, uncertified_hosts=lacking, **remedy.fields),
+        )
 
 
 def _suggest_acme_challenge_fix(hosts: Iterable[str]) -> str:

@@ -201,11 +201,8 @@ class SettingsAdvice:
             return
         lines = [
             f"{self._name} redirects every request to HTTPS ({_REDIRECT}), but none of its ports has a certificate",
-            "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and then:",
-            "    1. once for the cluster, accept the terms of Let's Encrypt with `swarmctl cluster update "
-            "--acme-contact EMAIL --acme-directory https://acme-v02.api.letsencrypt.org/directory`",
-            f"    2. if there is no stack file, create one with `{self._deploy} --print --output stack.yaml`",
-            "    3. in it, give the port `published: 443` and `x-ingress: {host: NAME, tls: auto}`, and deploy again",
+            "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and run "
+            f"`swarmctl app domain add HOST --app {self._app}`",
         ]
         # The command for another problem also sets the variable, and a setup no longer changes it afterward.
         if self._spec.task.driver == "process" and self._settings.found.isdisjoint(OVERRIDABLE):

@@ -27,17 +27,20 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, with_forced_update
 
 
-async def change_settings(deployment: Deployment, app: str, source: str, changes: Changes) -> bool:
+async def change_settings(
+    deployment: Deployment, app: str, source: str, changes: Changes, *, unapproved: Collection[str] = ()
+) -> bool:
     """Release changes to the entries of the variables record. Return False if they change no process, and are only stored.
 
-    ``source`` names the command in the release history. A change that the cluster rejects isn't stored.
+    ``source`` names the command in the release history. A change that the cluster rejects isn't stored. The
+    entries in ``unapproved`` are derived from an operator's values, so they stay unapproved even for an admin.
     """
     context = deployment.context
     is_admin = await context.get_role() is UserRole.ADMIN
     await check_not_deploying(context, app)
     processes = await list_lasting_processes(context, app)
     old = await variables_record.fetch_variables(context.client, app)
-    stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
+    stored = VariableChanges(values=dict(changes), unapproved=tuple(unapproved if is_admin else changes))
     specs = await apply_record_changes(context, [each.spec for each in processes], old, stored)
     plan = await plan_process_changes(context, app, processes, specs)
     if not plan.steps:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import sys
 from pathlib import Path
-from typing import Final
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
@@ -14,11 +13,9 @@ from swarmbus.features.dashboard_access.core.service import HTTPS_PORT, Site, pa
 from swarmbus.features.dashboard_access.workflows.publish import publish_dashboard, require_admin, unpublish_dashboard
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.cluster_specs import AcmeConfig
+from swarmbus.kit.model.cluster_specs import LETS_ENCRYPT, AcmeConfig
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.runtime.text_files import read_input_line
-
-LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
 
 
 def _add_publish_arguments(parser: CommandParser) -> None:
@@ -63,7 +60,7 @@ async def _choose_acme_server(context: Context, flags: argparse.Namespace) -> Ac
     current = (await context.client.clusters.get()).spec.acme
     directory = flags.acme_directory or current.directory or LETS_ENCRYPT
     contact = flags.acme_contact or ""
-    if current.directory and current.contact:
+    if current.directory and (current.contact or not contact or directory != current.directory):
         if (directory, contact or current.contact) != (current.directory, current.contact):
             flag = "--acme-contact" if directory == current.directory else "--acme-directory"
             hint = f"omit it, or change the setting for all services with `swarmctl cluster update {flag}`"

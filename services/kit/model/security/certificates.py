@@ -102,6 +102,17 @@ def parse_validity_period(pem: bytes) -> tuple[float, float]:
         return 0.0, 0.0
 
 
+def find_uncertified_hosts(pem: bytes, hosts: Iterable[str], now: float) -> tuple[str, ...]:
+    """Return the hosts that an ordered certificate lacks, or all of them if it is expired or unreadable."""
+    try:
+        leaf = x509.load_pem_x509_certificate(pem)
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        certified = names.get_values_for_type(x509.DNSName) if now < read_validity_period(leaf)[1] else []
+    except (x509.ExtensionNotFound, *CERTIFICATE_ERRORS):
+        certified = []
+    return tuple(sorted(set(hosts) - set(map(str.lower, certified))))
+
+
 def read_validity_period(certificate: x509.Certificate) -> tuple[float, float]:
     """Raises ValueError for an invalid date, because the library parses dates only on demand."""
     return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()

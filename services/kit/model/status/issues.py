@@ -143,6 +143,8 @@ class Issue(Value, frozen=True, kw_only=True):
     """Whether the finding reports an outcome, such as a task's exit, instead of a wait."""
     issue: str = ""
     """The key of the issue in the same reply that already states this finding."""
+    uncertified_hosts: tuple[str, ...] = ()
+    """The hosts that an existing certificate doesn't cover yet, or for which it has expired."""
 
     def __post_init__(self) -> None:
         # Earlier releases can't decode a reply or a stored alert in which one of these fields is missing.

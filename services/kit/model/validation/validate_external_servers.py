@@ -32,10 +32,9 @@ def _check_acme_config(problems: Problems, path: str, acme: AcmeConfig) -> None:
     if acme.dns_driver and not _PROGRAM.fullmatch(acme.dns_driver):
         hint = "specify the name of a file in dns-drivers, without a path"
         problems.add(f"{path}.dns_driver", "is not a valid driver name", acme.dns_driver, hint)
-    if bool(acme.directory) != bool(acme.contact):
-        missing = "contact" if acme.directory else "directory"
+    if acme.contact and not acme.directory:
         hint = "set --acme-directory and --acme-contact together; if both are empty, no certificates are ordered"
-        problems.add(f"{path}.{missing}", "must also be set", hint=hint)
+        problems.add(f"{path}.directory", "must also be set", hint=hint)
 
 
 def _check_smtp_config(problems: Problems, path: str, mail: MailConfig) -> None:

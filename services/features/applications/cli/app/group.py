@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.cli.app import info, processes, promote
+from swarmbus.features.applications.cli.app import domain, info, processes, promote
 
 COMMANDS = (
     *info.COMMANDS,
     *processes.COMMANDS,
+    *domain.COMMANDS,
     *promote.COMMANDS,
 )

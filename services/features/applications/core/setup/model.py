@@ -50,6 +50,9 @@ class AppState(NamedTuple):
     url: str = ""
     chosen_port: int = 0
     """The port in ``url``, if it is free and not yet the application's."""
+    has_named_host: bool = False
+    """Whether ``host`` is an option of the site's port."""
+    domains: tuple[str, ...] = ()
 
     @property
     def has_unused_volume(self) -> bool:
@@ -83,6 +86,8 @@ class SetupItem(NamedTuple):
     """Whether a deployment must follow the remedy, which otherwise updates a running application itself."""
     is_recipe: bool = False
     """Whether the remedy prints a stack file for a database server."""
+    entries: Mapping[str, str] = MappingProxyType({})
+    """The entries of the variables record that describe how ``values`` were derived."""
 
     @property
     def is_automatic(self) -> bool:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
+from swarmbus.features.applications.core.derived_values import HOSTS_WITH_PORT, Derivation
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.databases import names_sqlite_file, plan_databases
 from swarmbus.features.applications.core.setup.model import (
@@ -161,13 +162,21 @@ def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, ha
     if need.role is not VariableRole.HOST or not state.host:
         return None
     template = need.value or "{host}"
-    has_port = "{url}" in template
-    values = {name: template.replace("{host}", state.host).replace("{url}", state.url)}
+    has_port = "{url}" in template or name in HOSTS_WITH_PORT
+    derivation = Derivation(template=template, url=state.url, is_named=state.has_named_host)
+    values = {name: derivation.render(name, state.domains)}
     command = format_env_command(state.name, values)
     if has_port and state.chosen_port:
         # The command would be outdated as soon as a deployment without that port gets another one.
         values[PUBLISHED_PORT], command = str(state.chosen_port), ""
-    return SetupItem(name, f"the site's address in {need.source}", command, values, is_declared=is_declared)
+    return SetupItem(
+        name,
+        f"the site's address in {need.source}",
+        command,
+        values,
+        is_declared=is_declared,
+        entries=derivation.to_entry(name),
+    )
 
 
 def _describe_lost_key(names: str) -> str:

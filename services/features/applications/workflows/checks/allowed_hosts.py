@@ -31,12 +31,12 @@ def _guess_host_fixes(service: Service, host: str) -> Iterator[str]:
     app = service.spec.annotations.labels.get(STACK_LABEL, "APP")
     yield f'add "{host}" to its allowed hosts (in Django, ALLOWED_HOSTS in the settings), and deploy again'
     for name, hosts in (find_allowed_hosts(service.spec) or {"ALLOWED_HOSTS": ""}).items():
-        command = f"run `swarmctl env set {app} {name}={shlex.quote(_append_host(hosts, host))}`"
+        command = f"run `swarmctl env set {app} {name}={shlex.quote(append_host(hosts, host))}`"
         # `env set` would store a template as literal text.
         yield f"if it reads them from the variable {name}, {'add it there' if '{{' in hosts else command}"
 
 
-def _append_host(hosts: str, host: str) -> str:
+def append_host(hosts: str, host: str) -> str:
     """Add a host to a list that has commas or spaces between its items, or is in JSON or Python syntax."""
     if re.fullmatch(r"\[\s*\]", hosts):
         return f'["{host}"]'

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Without acceptance, nothing here fails a deployment.
+- Without acceptance, nothing here fails a deployment that the cluster would accept.
 - Permissions and quotas are checked before the first change. No release is started.
 - Each change is found again by the next run, so repeating an interrupted command finishes it.
 """
@@ -28,6 +28,7 @@ from swarmbus.features.applications.detection.needs.example_variables import rea
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.features.applications.workflows.data.unsaved_databases import search_services
+from swarmbus.features.applications.workflows.derived_variables import list_outdated_items
 from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.applications.workflows.source.django_settings import fetch_django_needs
 from swarmbus.features.applications.workflows.source.failure_hints import format_failure_hint
@@ -39,7 +40,7 @@ from swarmbus.features.applications.workflows.source.setup_state import (
 )
 from swarmbus.features.releases.interface.deploying import DeployOptions, SourceDeploySettings
 from swarmbus.features.releases.interface.planning import DeploymentPlan, StackState, load_setup_provider
-from swarmbus.features.releases.interface.stacks import admit_plan, with_expiry
+from swarmbus.features.releases.interface.stacks import admit_plan, check_hostnames, with_expiry
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
@@ -118,6 +119,7 @@ class SetupOffer:
     ) -> bool:
         """Print what the application lacks, and provide what is accepted. Return whether anything was stored."""
         note, self._app = context.output.print_to_stderr, app.file.name
+        await check_hostnames(context, app.file)  # Otherwise, a setup would store another site's address.
         try:
             plan, stack, port = await _plan(context, directory, app, options, is_accepted=self._is_accepted)
             # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
@@ -199,7 +201,7 @@ async def _plan(
     }
     trusted &= {each.annotations.name for each in processes}
     unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry and each.service.name in trusted))
-    if is_image and not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables):
+    if is_image and not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables or stack.variables.values):
         return SetupPlan(), stack, 0
     base = AppState(
         file.name,
@@ -222,7 +224,11 @@ async def _plan(
     if provider := load_setup_provider():
         needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
         manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
-    return plan_setup(needs, manifest, state), stack, state.chosen_port
+    plan, outdated = (
+        plan_setup(needs, manifest, state),
+        await list_outdated_items(context, existing, stack.variables, state),
+    )
+    return plan._replace(items=(*plan.items, *outdated)), stack, state.chosen_port
 
 
 async def _list_steps(
@@ -256,6 +262,7 @@ async def _apply(
     generated = {name: _generate_secret(form) for each in items for name, form in each.secrets.items()}
     values: dict[str, str | None] = {name: value for each in items for name, value in each.values.items()}
     check_variables(values)
+    values |= {key: text for each in items for key, text in each.entries.items()}
     file, end = await with_expiry(context, await confine_native_processes(context, app.file, stack.specs), options.ttl)
     await _check_permissions(context, file, stack)
     wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None
@@ -273,7 +280,7 @@ async def _apply(
         await _store(context, stack, generated)
         await databases.create()
         generated = {}
-    addresses = [name for each in items if Fixable.HOST in each.fixes for name in each.values]
+    addresses = [name for each in items if Fixable.HOST in each.fixes for name in (*each.values, *each.entries)]
     is_copied = bool(addresses and app.programs) and await _has_address_of_operator(context, file, stack)
     await _store(context, stack, generated | values, addresses if is_copied else ())
 

@@ -16,7 +16,7 @@ from swarmbus.features.releases.interface.planning import StackState, load_setup
 from swarmbus.features.releases.interface.stacks import has_only_failed
 from swarmbus.kit.errors import NotFound, PermissionDenied, Unimplemented
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port
+from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, list_hostnames
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
@@ -125,6 +125,8 @@ async def _with_address(
         host=f"[{address.host}]" if ":" in address.host else address.host,
         url=f"{address.scheme}://{replace(address, is_http=True).authority}{address.path.rstrip('/')}",
         chosen_port=chosen,
+        has_named_host=bool(list_hostnames(ingress)),
+        domains=stack.variables.settings.domains,
     )
 
 

@@ -42,7 +42,8 @@ def convert_to_preview(
     reject(
         (
             *_find_shared_name_problems(file),
-            *(each for spec in file.services for each in _find_hostname_conflicts(file.name, spec, other_services)),
+            *(each for spec in file.services for each in find_hostname_conflicts(file.name, spec, other_services)),
+            *(each for spec in file.services for each in _find_proxy_rule_conflicts(file.name, spec, other_services)),
         )
     )
     label = {stack_expiry.EXPIRY_LABEL: stack_expiry.expiry_label_value(file.name)}
@@ -114,7 +115,7 @@ def _suggest_env_variable_name(noun: str, name: str) -> str:
     return f"{letters}_{noun}".upper().lstrip("_0123456789")
 
 
-def _find_hostname_conflicts(stack: str, spec: ServiceSpec, others: Iterable[Service]) -> Iterator[Problem]:
+def find_hostname_conflicts(stack: str, spec: ServiceSpec, others: Iterable[Service]) -> Iterator[Problem]:
     """Yield a problem for each hostname that another service already serves."""
     labels = spec.annotations.labels
     for port in spec.endpoint.ports:
@@ -128,17 +129,21 @@ def _find_hostname_conflicts(stack: str, spec: ServiceSpec, others: Iterable[Ser
                     continue
                 same = ingress.get_routed_hostnames(mine.ingress) & ingress.get_routed_hostnames(theirs.ingress)
                 if same and port_sharing.find_port_sharing_conflict(mine, theirs):
-                    yield _build_hostname_problem(stack, f"{spec.annotations.name}: ports", min(same), other.name)
+                    yield build_hostname_problem(stack, f"{spec.annotations.name}: ports", min(same), other.name)
+
+
+def _find_proxy_rule_conflicts(stack: str, spec: ServiceSpec, others: Iterable[Service]) -> Iterator[Problem]:
+    labels = spec.annotations.labels
     rules = {name: value for name, value in labels.items() if name.startswith(_PROXY_RULES) and "Host(" in value}
     for name, value in rules.items():
         for other in others:
             if value in other.spec.annotations.labels.values():
-                yield _build_hostname_problem(stack, f"{spec.annotations.name}: labels: {name}", value, other.name)
+                yield build_hostname_problem(stack, f"{spec.annotations.name}: labels: {name}", value, other.name)
 
 
-def _build_hostname_problem(stack: str, path: str, name: str, other: str) -> Problem:
+def build_hostname_problem(stack: str, path: str, name: str, other: str) -> Problem:
     hint = (
-        f'set the hostname in the file to "${{SITE:-{name}}}", and deploy the preview with its own hostname:'
+        f'set the hostname in the file to "${{SITE:-{name}}}", and deploy {stack} with its own hostname:'
         f" SITE={stack}.{name.removeprefix('*.')}"
     )
     if "(" in name:

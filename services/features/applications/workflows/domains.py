@@ -1,0 +1,175 @@
+"""Changes an application's domains and maintenance mode. Each change is one release.
+
+Each function returns False if no process changes. Processes that fail are recorded in ``deployment.failures``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import reduce
+
+from msgspec.structs import replace
+
+from swarmbus.features.applications.core.derived_values import is_address_list, is_address_variable, lists_host
+from swarmbus.features.applications.core.domain_names import parse_domain
+from swarmbus.features.applications.core.setup.model import format_env_command
+from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.applications.workflows.checks.allowed_hosts import append_host
+from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
+from swarmbus.features.applications.workflows.settings import change_settings
+from swarmbus.features.releases.interface.deploying import Deployment
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
+from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT
+from swarmbus.kit.model.networking.ingress import ANY, get_acme_hosts_by_secret, get_routed_hostnames
+from swarmbus.kit.model.networking.served_ports import list_served_ports
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_domains import is_in_maintenance, with_domains, without_domains
+from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, describe_routing_entry
+from swarmbus.operations.context import Context
+from swarmbus.operations.variables_record import AppVariables, fetch_variables
+
+
+async def fetch_site(context: Context, app: str) -> Service:
+    """Return the process that visitors use. Raises NotFound or FailedPrecondition."""
+    if (site := find_site_service(await fetch_app_processes(context, app))) is None:
+        error = FailedPrecondition(f"application {app} has no process that publishes a port")
+        error.add_note("add a web process, and deploy again")
+        raise error
+    return site
+
+
+async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, contact: str = "") -> bool:
+    """Serve a site at these hosts over HTTPS. ``contact`` is the email address for a new ACME account."""
+    context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
+    site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
+    new = {*hosts} - _list_hosts(site.spec)
+    for other in await context.client.services.list():
+        if taken := new & _list_hosts(other.spec):
+            error = FailedPrecondition(f"cannot add {min(taken)} to {app}: service {other.name} already serves it")
+            error.add_note("remove it there first, or choose another name")
+            raise error
+    async with _provide_acme_server(deployment, with_domains(site.spec, hosts), contact):
+        return await _change_domains(deployment, app, site, variables, add=hosts)
+
+
+async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
+    context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
+    site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
+    declared, stored = _list_hosts(without_domains(site.spec)), variables.settings.domains
+    for host in hosts:
+        reason = f"the stack file of {app} sets {host}: remove it from the port's options, and deploy again"
+        if host not in stored and host in declared:
+            raise FailedPrecondition(reason)
+        if host not in stored:
+            raise NotFound(f"{app} has no domain {host!r}; its domains: {', '.join(stored) or 'none'}")
+        if host in declared:
+            context.output.print_to_stderr(f"warning: {reason}")
+    return await _change_domains(deployment, app, site, variables, remove=hosts)
+
+
+async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:  # noqa: FBT001 - the new value
+    """Make gateways respond to the site's requests with status 503, or stop that. Its tasks keep running."""
+    site = await fetch_site(deployment.context, app)
+    await _fetch_for_change(deployment.context, app)
+    source = f"app maintenance {'on' if on else 'off'}"
+    is_changed = await change_settings(deployment, app, source, {MAINTENANCE_KEY: "" if on else None})
+    if not on and is_in_maintenance(without_domains(site.spec)):
+        error = FailedPrecondition(f"{app} is still in maintenance mode, because {site.name} has that port option")
+        error.add_note("remove the option or label `maintenance` from the service and its stack file")
+        raise error
+    return is_changed
+
+
+async def _fetch_for_change(context: Context, app: str) -> AppVariables:
+    if await context.get_role() is UserRole.VIEWER:
+        raise PermissionDenied(f"a viewer cannot change {app}: ask an operator of its stack")
+    return await fetch_variables(context.client, app)
+
+
+def _list_hosts(spec: ServiceSpec) -> set[str]:
+    return {host for port in list_served_ports(spec) for host in get_routed_hostnames(port.ingress)} - {ANY}
+
+
+@asynccontextmanager
+async def _provide_acme_server(deployment: Deployment, spec: ServiceSpec, contact: str) -> AsyncIterator[None]:
+    """Select Let's Encrypt if the cluster never had an ACME server, and revert that if no release starts."""
+    context, clusters = deployment.context, deployment.context.client.clusters
+    cluster, command = await clusters.get(), f"`swarmctl cluster update --acme-directory {LETS_ENCRYPT}`"
+    old, terms = cluster.spec.acme, "its terms of service: https://letsencrypt.org/repository/"
+    if old.directory or not get_acme_hosts_by_secret(spec):
+        if contact and contact != old.contact:
+            hint = "omit it, or change the address with `swarmctl cluster update --acme-contact ADDRESS`"
+            raise InvalidArgument.at("--acme-contact", "applies only to the cluster's first domain", hint=hint)
+        yield
+        return
+    is_disabled = cluster.acme_account is not None or ACME_DISABLED_LABEL in cluster.spec.annotations.labels
+    if is_disabled or await context.get_role() is not UserRole.ADMIN:
+        reason = "an admin has turned off automatic certificates" if is_disabled else "the cluster has no ACME server"
+        error = FailedPrecondition(f"cannot order a certificate: {reason}")
+        error.add_note(f"an admin can select Let's Encrypt with {command}, which accepts {terms}")
+        raise error
+    new = replace(old, directory=LETS_ENCRYPT, contact=contact)
+    await clusters.update(cluster.id, lambda each: replace(each, acme=new) if each.acme == old else each)
+    context.output.print_to_stderr(f"using Let's Encrypt for the cluster's certificates, which accepts {terms}")
+    try:
+        yield
+    except (InvalidArgument, FailedPrecondition, PermissionDenied):
+        if not deployment.number:
+            with suppress(SwarmError):
+                await clusters.update(cluster.id, lambda each: replace(each, acme=old) if each.acme == new else each)
+        raise
+
+
+async def _change_domains(
+    deployment: Deployment,
+    app: str,
+    site: Service,
+    variables: AppVariables,
+    *,
+    add: Sequence[str] = (),
+    remove: Sequence[str] = (),
+) -> bool:
+    context, note = deployment.context, deployment.context.output.print_to_stderr
+    changes = build_domain_changes(variables.values, add=add, remove=remove)
+    has_unapproved_domain = any(map(describe_routing_entry, variables.unapproved - {*changes, MAINTENANCE_KEY}))
+    domains = [each for each in dict.fromkeys((*variables.settings.domains, *add)) if each not in remove]
+    derivations, values, unapproved = await fetch_derivations(context, site, variables), {}, list[str]()
+    for name, derivation in derivations.items():
+        if (value := derivation.render(name, domains)) != variables.values[name]:
+            values[name], entries = value, {name: value, **derivation.to_entry(name)}
+            changes |= entries
+            unapproved += entries if has_unapproved_domain or name in variables.unapproved else ()
+    source = f"app domain {'add' if add else 'rm'} {' '.join((*add, *remove))}"
+    is_changed = await change_settings(deployment, app, source, changes, unapproved=unapproved)
+    if deployment.failures:
+        if add and (spaced := {x: value.replace(",", " ") for x, value in values.items() if is_address_list(x)}):
+            note(f"  hint: if {app} separates hosts with spaces, first run `{format_env_command(app, spaced)}`")
+        return is_changed
+    if values:
+        note(f"updated {', '.join(values)}")
+    environment = dict(each.partition("=")[::2] for each in site.spec.task.container.env)
+    own = {name: value for name, value in environment.items() if name not in derivations and is_address_variable(name)}
+    for line in _list_variable_hints(app, own, domains if add else (), remove):
+        note(line)
+    return is_changed
+
+
+def _list_variable_hints(
+    app: str, values: Mapping[str, str], domains: Sequence[str], removed: Collection[str]
+) -> Iterator[str]:
+    """Yield hints for the variables with an address that the user set."""
+    for name, value in sorted(values.items()):
+        is_list, missing = is_address_list(name), [each for each in domains if not lists_host(value, each)]
+        if not is_list and (stale := [each for each in removed if lists_host(value, each)]):
+            yield f"warning: {name} still has {stale[0]}, because you set it yourself"
+        if not missing or not (is_list or missing == domains):
+            continue
+        yield f"warning: {name} lacks {', '.join(missing)}, and is unchanged because you set it yourself"
+        has_urls = "://" in value or name.endswith(("ORIGINS", "ORIGIN", "URL"))
+        items = [f"https://{each}" if has_urls else each.removeprefix("*") for each in missing]
+        if "{{" not in value:  # `env set` would store a template as literal text.
+            command = format_env_command(app, {name: reduce(append_host, items, value) if is_list else items[0]})
+            yield f"  hint: if it is for the site's own address, run `{command}`"
