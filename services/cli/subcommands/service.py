@@ -343,6 +343,9 @@ def _add_logs_arguments(parser: CommandParser) -> None:
         metavar="PATTERN",
         help="show only lines that match this regular expression; start it with (?i) to ignore case",
     )
+    add_boolean_flag(
+        parser, "--requests", help="show HTTP requests instead of task output, and record them for the next hour"
+    )
     add_boolean_flag(parser, "--json", help="print each line as a JSON object, with its time and source")
     add_boolean_flag(parser, "-t", "--timestamps", help="show timestamps")
     add_boolean_flag(parser, "--raw", help="show lines without the task's name")
@@ -373,6 +376,8 @@ async def show_service_logs(context: Context, flags: argparse.Namespace) -> Comm
     tasks: list[str] = []
     for ref in flags.refs:
         await _resolve_log_source(context, ref, services, tasks)
+    if flags.requests and (tasks or flags.node):
+        raise UsageError("--requests cannot select a task or a node", "specify an application or a service")
     nodes = [(await context.client.nodes.get(ref)).id for ref in flags.node]
     known = () if flags.no_resolve else await context.client.services.list(stale=True)
     view = TaskLogPrinter(
@@ -382,6 +387,7 @@ async def show_service_logs(context: Context, flags: argparse.Namespace) -> Comm
         timestamps=flags.timestamps,
         raw=flags.raw,
         as_json=flags.json,
+        requests=flags.requests,
         resolve=not flags.no_resolve,
     )
     batches = context.client.log_batches(
@@ -392,7 +398,8 @@ async def show_service_logs(context: Context, flags: argparse.Namespace) -> Comm
         tail=tail,
         since=since,
         grep=flags.grep or "",
-        include_removed=True,
+        include_removed=not flags.requests,
+        requests=flags.requests,
     )
     context.output.on_interrupt = "stopped following logs"
     async with (

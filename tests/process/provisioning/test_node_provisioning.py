@@ -103,7 +103,7 @@ def test_init_bootstraps_cluster_on_bare_host_and_adds_context(tmp_path: Path, u
         done = swarmctl("init", "m1", "--name", "home", "--", *options)
         assert done.returncode == CommandExitCode.OK, done.stderr
         assert "m1 is running a cluster, and the current context is now home" in done.stderr
-        assert "--acme-directory" in done.stderr
+        assert "app domain add" in done.stderr
         assert ("the node will run without root" in done.stderr) == (user == "bob" and bool(shutil.which("sudo")))
         listed = swarmctl("node", "ls", "-q")
         assert listed.stdout == done.stdout, listed.stderr

@@ -249,7 +249,7 @@ def test_https_redirect_has_command_that_turns_it_off(check: Check) -> None:
     prefix = "export PYTHONPATH=$PYTHONPATH:$PWD/hook PYTHONDONTWRITEBYTECODE=1;"
     settings, names = f"{SAFE}SECURE_SSL_REDIRECT = True", "DEBUG,SECURE_SSL_REDIRECT"
     (warning,) = check(settings, HOOK, prefix, driver="process", OVERRIDE_SETTINGS="DEBUG").warnings
-    assert "tls: auto" in warning
+    assert "app domain add" in warning
     assert warning.endswith(f"swarmctl env set shop OVERRIDE_SETTINGS={names} && swarmctl deploy --name shop")
     assert not check(settings, HOOK, prefix, driver="process", OVERRIDE_SETTINGS=names).warnings
     assert "OVERRIDE_SETTINGS" not in check(settings).warnings[0]

@@ -36,7 +36,7 @@ from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.typed_data.keys import RESERVED_LABEL_PREFIX
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
 from swarmbus.kit.model.workloads import stack_expiry
-from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, MAINTENANCE_LABEL
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, MAINTENANCE_LABEL, PROXY_LABEL
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
@@ -127,6 +127,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     ROUTE_TO_LABEL: ON_SERVICES,
     GENERATED_LABEL: ON_SERVICES,
     DOMAINS_LABEL: ON_SERVICES,
+    PROXY_LABEL: ON_SERVICES,
     MAINTENANCE_LABEL: ON_SERVICES,
     ONE_OFF_LABEL: ON_SERVICES,
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),

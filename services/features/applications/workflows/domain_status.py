@@ -35,6 +35,10 @@ class DomainStatus(Value, frozen=True, kw_only=True):
     record: str
     """The DNS record that points the name to the cluster."""
 
+    @property
+    def id(self) -> str:
+        return self.name
+
 
 async def list_domains(context: Context, app: str, *, awaited: Collection[str] = ()) -> list[DomainStatus]:
     """Return a site's hosts, including those of its stack file. Wait briefly for the certificates of ``awaited``."""

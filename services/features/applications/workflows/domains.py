@@ -70,7 +70,7 @@ async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str])
     return await _change_domains(deployment, app, site, variables, remove=hosts)
 
 
-async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:  # noqa: FBT001 - the new value
+async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:
     """Make gateways respond to the site's requests with status 503, or stop that. Its tasks keep running."""
     site = await fetch_site(deployment.context, app)
     await _fetch_for_change(deployment.context, app)

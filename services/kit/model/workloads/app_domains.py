@@ -15,13 +15,17 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.ingress import ANY, LABELS, effective_port, get_routed_hostnames
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
-from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode
+from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.model.workloads.app_variables import without_app_variables
 
 DOMAINS_LABEL: Final = "swarmbus.domains"
 """The label that lists the hosts that were added to a service's HTTPS port, separated by spaces."""
 MAINTENANCE_LABEL: Final = "swarmbus.maintenance"
 """The label that lists the target ports that were put in maintenance mode, separated by spaces."""
+PROXY_LABEL: Final = "swarmbus.domains.proxy"
+"""The label with the target port that a domain switched to HTTP, followed by the variable that it added, if any."""
 HTTPS_PORT: Final = 443
+_TRUSTED_PROXIES: Final = "FORWARDED_ALLOW_IPS=*"
 
 
 def with_domains(spec: ServiceSpec, domains: Sequence[str], *, maintenance: bool | None = False) -> ServiceSpec:
@@ -39,6 +43,11 @@ def without_domains(spec: ServiceSpec) -> ServiceSpec:
     labels = dict(spec.annotations.labels)
     for target in labels.pop(MAINTENANCE_LABEL, "").split():
         labels.pop(f"{LABELS}{target}.maintenance", None)
+    if proxy := labels.pop(PROXY_LABEL, "").split():
+        labels.pop(f"{LABELS}{proxy[0]}.http", None)
+        if proxy[1:] and _TRUSTED_PROXIES in (env := list(spec.task.container.env)):
+            env.remove(_TRUSTED_PROXIES)
+            spec = _with_env(spec, env)
     added, port = labels.pop(DOMAINS_LABEL, "").split(), find_https_port(spec)
     spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
     if not added or port is None:
@@ -58,7 +67,7 @@ def is_in_maintenance(spec: ServiceSpec) -> bool:
 
 def _add_domains(spec: ServiceSpec, domains: Sequence[str]) -> ServiceSpec:
     if (port := find_https_port(spec)) is None:
-        spec = _with_ports(spec, (*spec.endpoint.ports, _build_https_port(spec, domains)))
+        spec = _with_ports(_switch_to_http(spec), (*spec.endpoint.ports, _build_https_port(spec, domains)))
         return _with_labels(spec, {DOMAINS_LABEL: " ".join(domains)})
     ingress = effective_port(port, spec.annotations.labels).ingress
     served = get_routed_hostnames(ingress)
@@ -69,6 +78,19 @@ def _add_domains(spec: ServiceSpec, domains: Sequence[str]) -> ServiceSpec:
     return _with_labels(_with_hosts(spec, port, [*ingress.http.hosts, *added]), {DOMAINS_LABEL: " ".join(added)})
 
 
+def _switch_to_http(spec: ServiceSpec) -> ServiceSpec:
+    """Make the site trust forwarding headers, so that it recognizes HTTPS. On a TCP port, clients could forge them."""
+    port = _get_site_port(spec)
+    if effective_port(port, spec.annotations.labels).ingress.http is not None:
+        return spec
+    spec = _with_labels(spec, {f"{LABELS}{port.target_port}.http": "true", PROXY_LABEL: str(port.target_port)})
+    is_set = any(each.startswith(_TRUSTED_PROXIES[:-1]) for each in without_app_variables(spec).task.container.env)
+    if is_set or any(effective_port(x, spec.annotations.labels).ingress.http is None for x in spec.endpoint.ports):
+        return spec
+    spec = _with_labels(spec, {PROXY_LABEL: f"{port.target_port} {_TRUSTED_PROXIES}"})
+    return _with_env(spec, (_TRUSTED_PROXIES, *spec.task.container.env))
+
+
 def _build_https_port(spec: ServiceSpec, domains: Sequence[str]) -> PortConfig:
     """Return a copy of the site's port. It has the same name and target, so the same labels apply to it."""
     port = _get_site_port(spec)
@@ -77,13 +99,15 @@ def _build_https_port(spec: ServiceSpec, domains: Sequence[str]) -> PortConfig:
     http = replace(port.ingress.http or HttpConfig(), hosts=tuple(domains), redirect_from=())
     # With the default name, removing the first domain would leave the others without a certificate for a while.
     secret = f"{spec.annotations.name[:60]}.tls"
-    ingress = replace(port.ingress, http=http, tls_auto=True, tls_secret=secret, plane=DataPlane.USERLAND)
+    ingress = replace(port.ingress, http=http, tls_auto=True, tls_secret=secret)
     return replace(port, published_port=HTTPS_PORT, ingress=ingress)
 
 
 def _add_maintenance(spec: ServiceSpec) -> ServiceSpec:
     others = (x for x in _list_routed_ports(spec) if effective_port(x, spec.annotations.labels).ingress.http)
-    targets = sorted({str(x.target_port) for x in (_get_site_port(spec), *others) if not _get_http(spec, x).maintenance})
+    targets = sorted(
+        {str(x.target_port) for x in (_get_site_port(spec), *others) if not _get_http(spec, x).maintenance}
+    )
     labels = {f"{LABELS}{each}.maintenance": "true" for each in targets}
     return _with_labels(spec, {**labels, MAINTENANCE_LABEL: " ".join(targets)}) if targets else spec
 
@@ -116,6 +140,10 @@ def _with_hosts(spec: ServiceSpec, port: PortConfig, hosts: Sequence[str]) -> Se
 
 def _with_ports(spec: ServiceSpec, ports: Iterable[PortConfig]) -> ServiceSpec:
     return replace(spec, endpoint=replace(spec.endpoint, ports=tuple(ports)))
+
+
+def _with_env(spec: ServiceSpec, env: Iterable[str]) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, env=tuple(env))))
 
 
 def _with_labels(spec: ServiceSpec, labels: dict[str, str]) -> ServiceSpec:

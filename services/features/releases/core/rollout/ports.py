@@ -31,6 +31,7 @@ from swarmbus.kit.model.port_responses import (
 )
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
 
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
@@ -90,6 +91,9 @@ class PortChecks:
         self._deadline_s = limits.get_deadline(service.spec, plan)
         self._started_at: float | None = None
         self._turn = 0
+        self.domains = service.spec.annotations.labels.get(DOMAINS_LABEL, "").split()
+        """The hosts from ``app domain add``, which users can add before their DNS records and variables."""
+        self.lacks_certificate = False
 
     @property
     def is_empty(self) -> bool:
@@ -169,6 +173,9 @@ class PortChecks:
         assert port.result is not None, "the port was checked"
         if port.result.allows_node_address and (self._had_rejected_host or _HOST_NAME.fullmatch(port.address.host)):
             return False  # The visitors may use the node's address, and the host may serve only to administer it.
+        if port.result.rejected_host and port.address.host in self.domains and WILDCARD not in port.address.host:
+            is_worse = port.before is not None or all(x.result and x.result.rejected_host for x in self._ports)
+            return self._is_new and is_worse and not self._had_rejected_host
         if port.result.rejected_host:
             return self._is_new and _must_allow_host(port.address, self._service, self._plan, self._hosts)
         return port.result.is_error and port.result.reach in self._list_fatal(port)
@@ -213,7 +220,9 @@ class PortChecks:
         """Yield the service's addresses, with the results of their checks."""
         for address in self._addresses:
             result = next((port.result for port in self._ports if port.address == address), None)
-            if result is None or not result.is_conclusive:
+            if self.lacks_certificate and address.port.ingress.tls_auto:
+                yield replace(address, problem="it has no certificate yet; see `swarmctl app domain ls`")
+            elif result is None or not result.is_conclusive:
                 yield replace(address, is_unchecked=True)
             else:
                 is_other = bool(result.path) and result.is_accepted and address.port.ingress.http is None
@@ -231,7 +240,7 @@ class PortChecks:
 def _list_hints(address: PublishedAddress, result: HttpResult, hosts: HostRules, *, is_old: bool) -> Iterator[str]:
     if result.needs_https:
         yield f"warning: {address.service} requires HTTPS, so browsers can't open it on this port"
-        yield "  hint: publish it on port 443 with `x-ingress: {host: NAME, tls: auto}` in a stack file"
+        yield "  hint: run `swarmctl app domain add HOST`, or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
     if result.status == HTTPStatus.BAD_REQUEST or result.rejected_host:
         host = address.host.removeprefix("*")  # Lists of allowed hosts write a wildcard as a leading dot.
         settings = f" ({', '.join(hosts.settings)})" if hosts.settings else ""

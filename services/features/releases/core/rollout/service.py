@@ -497,8 +497,10 @@ class ServiceRelease:
             state.wants_diagnosis = True
             if reply is None:
                 return
+            ports.lacks_certificate = bool(ports.domains) and any(each.certificate for each in reply.findings)
+            needs_certificate = plan.is_app and not ports.domains
             findings = [
-                each for each in reply.findings if each.port or each.volume or (plan.is_app and each.certificate)
+                each for each in reply.findings if each.port or each.volume or (needs_certificate and each.certificate)
             ]
             problem = "; ".join(dict.fromkeys(map(describe_finding, findings)))
             is_ordering = all(each.certificate and not each.remedy for each in findings)

@@ -1,0 +1,74 @@
+"""Tests ``swarmctl app domain`` and staging, against a control server that orders no certificates."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+
+from swarmbus.cli.swarmctl import main
+from swarmbus.features.applications.cli.app import domain
+from swarmbus.features.applications.workflows import domains
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.control import CallerInfo
+from swarmbus.kit.model.cluster_specs import LETS_ENCRYPT
+from swarmbus.kit.model.security.users import UserRole
+from tests.shell.applications.test_deploy_setup import STACK, Capture, deploy, read_stored, server
+from tests.support.fakes.control_server import ControlServer
+
+__all__ = ["server"]
+ADD = ["app", "domain", "add", "--app", "shop", "--detach", "a.test"]
+
+
+@pytest.fixture(autouse=True)
+def _skip_dns_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(domain, "list_domains", AsyncMock(return_value=[]))
+
+
+def write_stack(host: str) -> None:
+    Path("stack.yaml").write_text(STACK.replace('"80"', f"{{target: 80, published: 80, x-ingress: {{host: {host}}}}}"))
+
+
+def test_first_domain_selects_acme_server_and_states_terms(server: ControlServer, capsys: Capture) -> None:
+    assert deploy("--setup") == 0
+    assert main(ADD) == 0
+    assert "terms of service" in capsys.readouterr().err
+    assert server.state.cluster.spec.acme.directory == LETS_ENCRYPT
+    assert read_stored()["SITE_URL"] == "https://a.test"
+
+
+@pytest.mark.parametrize("cause", ["disabled", "operator", "taken", "rejected"])
+def test_rejected_domain_changes_nothing(server: ControlServer, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
+    assert deploy("--setup") == 0
+    if cause == "disabled":
+        assert main(["cluster", "update", "--acme-directory", ""]) == 0
+    elif cause == "operator":
+        caller = CallerInfo(name="ci", role=UserRole.OPERATOR)
+        monkeypatch.setattr("swarmbus.client.client.Client.whoami", AsyncMock(return_value=caller))
+    elif cause == "taken":
+        write_stack("A.test")
+        assert main(["deploy", "--name", "other", "--detach"]) == 0
+    else:
+        monkeypatch.setattr(domains, "change_settings", AsyncMock(side_effect=InvalidArgument("rejected")))
+    before = read_stored()
+    assert main(ADD) != 0
+    assert (read_stored(), server.state.cluster.spec.acme.directory) == (before, "")
+
+
+def test_setup_of_staging_stores_nothing_when_host_is_taken(server: ControlServer, capsys: Capture) -> None:
+    write_stack("a.test")
+    assert main(["deploy", "--name", "production", "--detach"]) == 0
+    assert deploy("--setup") != 0
+    assert "SITE=shop.a.test" in capsys.readouterr().err
+    assert not read_stored()
+
+
+def test_setup_updates_derived_address_unless_user_set_it(server: ControlServer) -> None:
+    for host in ("a.test", "b.test"):
+        write_stack(host)
+        assert deploy("--setup") == 0
+        assert read_stored()["SITE_URL"] == f"http://{host}"
+    assert main(["env", "set", "--detach", "shop", "SITE_URL=http://mine.test"]) == 0
+    assert deploy("--setup") == 0
+    assert read_stored()["SITE_URL"] == "http://mine.test"

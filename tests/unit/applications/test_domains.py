@@ -1,0 +1,101 @@
+"""Tests the names of domains, their ports, and the variables that are derived from them."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.applications.core.derived_values import Derivation, find_derivations
+from swarmbus.features.applications.core.domain_names import parse_domain
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.networking.ingress import get_effective_ports, list_hostnames
+from swarmbus.kit.model.networking.port_policies import format_access_options
+from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
+from swarmbus.kit.model.workloads.app_variables import with_app_variables
+from tests.support.components.user_requests import build_spec
+
+ADDRESS = Derivation(url="http://10.0.0.5:31000")
+
+
+@pytest.mark.parametrize(
+    ("text", "host"),
+    [
+        (" HTTPS://Shop.Test./", "shop.test"),
+        ("Bücher.test", "xn--bcher-kva.test"),
+        ("faß.test", "xn--fa-hia.test"),
+        ("*.a.test", "*.a.test"),
+    ],
+)
+def test_domain_is_normalized(text: str, host: str) -> None:
+    assert parse_domain(text) == host
+
+
+@pytest.mark.parametrize(
+    "text", ["", "*", "*.test", "shop", "10.0.0.5", "a.test:81", "a.test/x", "a..test", "a\n.test", "\udcff.test"]
+)
+def test_invalid_domain_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidArgument):
+        parse_domain(text)
+
+
+@pytest.mark.parametrize(
+    ("port", "options"),
+    [
+        ("target=80", {}),
+        ("target=80,allow=10.0.0.0/8,address=10.0.0.5", {"basic-auth": "users"}),
+        ("target=80,published=443,host=own.test,tls=auto", {"maintenance": "true"}),
+        ("target=80,published=443", {"host": "own.test", "tls": "auto"}),
+    ],
+)
+def test_domain_has_access_controls_of_port_and_is_removable(port: str, options: dict[str, str]) -> None:
+    spec, labels = build_spec("shop_web", port), {f"swarmbus.ingress.80.{x}": text for x, text in options.items()}
+    spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+    before, added = get_effective_ports(spec)[0], get_effective_ports(with_domains(spec, ["a.test"]))[-1]
+    assert "a.test" in list_hostnames(added.ingress)
+    assert format_access_options(added.ingress) == format_access_options(before.ingress)
+    closed = with_domains(spec, ["a.test", "own.test"], maintenance=True)
+    assert all("maintenance" in format_access_options(each.ingress) for each in get_effective_ports(closed))
+    assert without_domains(closed) == spec
+
+
+def test_domain_makes_site_trust_only_headers_of_gateway() -> None:
+    spec, own = build_spec("shop_web", "target=80"), {"FORWARDED_ALLOW_IPS": "10.0.0.5"}
+    routed = with_domains(spec, ["a.test"])
+    assert routed.task.container.env == ("FORWARDED_ALLOW_IPS=*",)
+    assert all(each.ingress.http for each in get_effective_ports(routed))
+    assert with_app_variables(routed, own) == with_domains(with_app_variables(spec, own), ["a.test"])
+    assert not with_domains(build_spec("shop_web", "target=80", "target=81"), ["a.test"]).task.container.env
+
+
+@pytest.mark.parametrize("port", ["target=80,mode=host", "target=80,published=443"])
+def test_domain_is_rejected_when_port_cannot_serve_it(port: str) -> None:
+    with pytest.raises(FailedPrecondition):
+        with_domains(build_spec("shop_web", port), ["a.test"])
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        ("ALLOWED_HOSTS", "10.0.0.5", "10.0.0.5,.w.test,a.test"),
+        ("ALLOWED_HOSTS", '["10.0.0.5"]', '["10.0.0.5",".w.test","a.test"]'),
+        ("CSRF_TRUSTED_ORIGINS", ADDRESS.url, f"{ADDRESS.url},https://*.w.test,https://a.test"),
+        ("NEXTAUTH_URL", ADDRESS.url, "https://a.test"),
+        ("SERVER_NAME", "10.0.0.5:31000", "a.test"),
+    ],
+)
+def test_variable_without_stored_derivation_follows_domains(name: str, old: str, new: str) -> None:
+    assert find_derivations({name: old}, (), [ADDRESS])[name].render(name, ["*.w.test", "a.test"]) == new
+
+
+def test_variables_of_user_are_not_derived() -> None:
+    entries = {"DB_HOST": "10.0.0.5", "ALLOWED_HOSTS": "10.0.0.5,mine.test", **ADDRESS.to_entry("ALLOWED_HOSTS")}
+    assert not find_derivations(entries, (), [ADDRESS])
+
+
+def test_derivation_of_operator_does_not_apply_to_variable_of_admin() -> None:
+    entry = ADDRESS.to_entry("DB_HOST")
+    assert not find_derivations({"DB_HOST": "10.0.0.5", **entry}, entry, [ADDRESS])
+
+
+def test_derivation_ignores_another_route_to_same_port() -> None:
+    assert ADDRESS.move_to("http://vpn.test:31000", is_named=False) == ADDRESS
