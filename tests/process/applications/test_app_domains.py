@@ -58,7 +58,6 @@ class Site(NamedTuple):
             text=True,
             check=False,
         )
-        print("$", *command, "\n", done.stdout, done.stderr)
         assert done.returncode == code, done.stderr
         return done
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -10,12 +12,19 @@ import pytest
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cli.app import domain
 from swarmbus.features.applications.workflows import domains
+from swarmbus.features.releases.workflows.previews.hostnames import check_hostnames
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.messages.control import CallerInfo
+from swarmbus.kit.messages.control import CREATE_SERVICE, CallerInfo, CreateServiceRequest
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.model.cluster_specs import LETS_ENCRYPT
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.workloads.app_domains import with_domains
+from swarmbus.spec.stack.file import StackFile
 from tests.shell.applications.test_deploy_setup import STACK, Capture, deploy, read_stored, server
+from tests.support.components.user_requests import SITE_OPERATOR, Manager, build_account, build_spec, build_state
 from tests.support.fakes.control_server import ControlServer
+from tests.support.running import run_async
 
 __all__ = ["server"]
 ADD = ["app", "domain", "add", "--app", "shop", "--detach", "a.test"]
@@ -30,12 +39,15 @@ def write_stack(host: str) -> None:
     Path("stack.yaml").write_text(STACK.replace('"80"', f"{{target: 80, published: 80, x-ingress: {{host: {host}}}}}"))
 
 
-def test_first_domain_selects_acme_server_and_states_terms(server: ControlServer, capsys: Capture) -> None:
+def test_first_domain_selects_acme_server_and_states_terms(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    monkeypatch.setattr(domains, "change_settings", release := AsyncMock())
     assert deploy("--setup") == 0
     assert main(ADD) == 0
     assert "terms of service" in capsys.readouterr().err
     assert server.state.cluster.spec.acme.directory == LETS_ENCRYPT
-    assert read_stored()["SITE_URL"] == "https://a.test"
+    assert release.call_args.args[3]["SITE_URL"] == "https://a.test"
 
 
 @pytest.mark.parametrize("cause", ["disabled", "operator", "taken", "rejected"])
@@ -72,3 +84,19 @@ def test_setup_updates_derived_address_unless_user_set_it(server: ControlServer)
     assert main(["env", "set", "--detach", "shop", "SITE_URL=http://mine.test"]) == 0
     assert deploy("--setup") == 0
     assert read_stored()["SITE_URL"] == "http://mine.test"
+
+
+def test_operator_gets_only_hosts_that_no_hidden_stack_serves() -> None:
+    other = Service(id="other", spec=with_domains(build_spec("other_web", "0"), ["taken.test"]))
+    send = partial(Manager(build_state(build_account(SITE_OPERATOR), other)).send, SITE_OPERATOR)
+    services = SimpleNamespace(list=AsyncMock(return_value=[]), check_deployment=partial(send, CHECK_DEPLOYMENT))
+    context = SimpleNamespace(client=SimpleNamespace(services=services, whoami=AsyncMock(return_value=SITE_OPERATOR)))
+    taken, free = (with_domains(build_spec("site_web", "0"), [x], maintenance=True) for x in ("taken.test", "a.test"))
+
+    async def scenario() -> None:
+        with pytest.raises(InvalidArgument, match="another stack already serves"):
+            await check_hostnames(context, StackFile(name="site", services=(taken,)))
+        await check_hostnames(context, StackFile(name="site", services=(free,)))
+        await send(CREATE_SERVICE, CreateServiceRequest(spec=free))
+
+    run_async(scenario())

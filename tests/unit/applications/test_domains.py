@@ -41,10 +41,10 @@ def test_invalid_domain_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("port", "options"),
     [
-        ("target=80", {}),
-        ("target=80,allow=10.0.0.0/8,address=10.0.0.5", {"basic-auth": "users"}),
-        ("target=80,published=443,host=own.test,tls=auto", {"maintenance": "true"}),
-        ("target=80,published=443", {"host": "own.test", "tls": "auto"}),
+        ("0", {}),
+        ("0,allow=10.0.0.0/8,address=10.0.0.5", {"basic-auth": "users"}),
+        ("443,host=own.test,tls=auto", {"maintenance": "true"}),
+        ("443", {"host": "own.test", "tls": "auto"}),
     ],
 )
 def test_domain_has_access_controls_of_port_and_is_removable(port: str, options: dict[str, str]) -> None:
@@ -59,15 +59,15 @@ def test_domain_has_access_controls_of_port_and_is_removable(port: str, options:
 
 
 def test_domain_makes_site_trust_only_headers_of_gateway() -> None:
-    spec, own = build_spec("shop_web", "target=80"), {"FORWARDED_ALLOW_IPS": "10.0.0.5"}
+    spec, own = build_spec("shop_web", "0"), {"FORWARDED_ALLOW_IPS": "10.0.0.5"}
     routed = with_domains(spec, ["a.test"])
     assert routed.task.container.env == ("FORWARDED_ALLOW_IPS=*",)
     assert all(each.ingress.http for each in get_effective_ports(routed))
     assert with_app_variables(routed, own) == with_domains(with_app_variables(spec, own), ["a.test"])
-    assert not with_domains(build_spec("shop_web", "target=80", "target=81"), ["a.test"]).task.container.env
+    assert not with_domains(build_spec("shop_web", "0", "0"), ["a.test"]).task.container.env
 
 
-@pytest.mark.parametrize("port", ["target=80,mode=host", "target=80,published=443"])
+@pytest.mark.parametrize("port", ["0,mode=host", "443"])
 def test_domain_is_rejected_when_port_cannot_serve_it(port: str) -> None:
     with pytest.raises(FailedPrecondition):
         with_domains(build_spec("shop_web", port), ["a.test"])

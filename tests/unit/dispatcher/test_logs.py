@@ -222,3 +222,13 @@ def test_following_logs_reports_down_node() -> None:
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
     swarm.lose_node("n2")
     assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ("n2",)
+
+
+def test_request_log_queries_every_node_and_follows_new_ones() -> None:
+    broker, request = (
+        LogBroker(),
+        SubscribeLogs(selector=by_service().selector, options=LogOptions(requests=True, follow=True)),
+    )
+    requests = broker.subscribe(swarm_with(1).state, SUBSCRIPTION_ID, request)
+    assert {each.task_ids for _, each in requests} == {(f"id-web@{node}",) for node in ALL}
+    assert [each.task_ids for each in broker.on_node_connected(NodeId("n4"))] == [("id-web@n4",)]
