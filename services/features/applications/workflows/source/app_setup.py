@@ -201,7 +201,9 @@ async def _plan(
     }
     trusted &= {each.annotations.name for each in processes}
     unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry and each.service.name in trusted))
-    if is_image and not (any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables or stack.variables.values):
+    if is_image and not (
+        any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables or stack.variables.values
+    ):
         return SetupPlan(), stack, 0
     base = AppState(
         file.name,
@@ -212,6 +214,9 @@ async def _plan(
         has_unsaved_data=bool(found),
     )
     state = await fetch_app_state(context, file, stack, existing, base)
+    outdated = await list_outdated_items(context, existing, stack.variables, state)
+    updated = {each.subject: each.values[each.subject] for each in outdated}
+    state = state._replace(environment={**state.environment, **updated})
     offered = await fetch_last_offer(context, file.name) if state.has_worked else ()
     if state.has_worked and not (offered or is_accepted):
         needs = AppNeeds(warnings=needs.warnings, data_paths=needs.data_paths)
@@ -224,10 +229,7 @@ async def _plan(
     if provider := load_setup_provider():
         needs = needs._replace(databases=tuple(map(provider.restrict_need, needs.databases)))
         manifest = manifest._replace(databases=tuple(map(provider.restrict_need, manifest.databases)))
-    plan, outdated = (
-        plan_setup(needs, manifest, state),
-        await list_outdated_items(context, existing, stack.variables, state),
-    )
+    plan = plan_setup(needs, manifest, state)
     return plan._replace(items=(*plan.items, *outdated)), stack, state.chosen_port
 
 

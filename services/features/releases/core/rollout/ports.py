@@ -174,7 +174,9 @@ class PortChecks:
         if port.result.allows_node_address and (self._had_rejected_host or _HOST_NAME.fullmatch(port.address.host)):
             return False  # The visitors may use the node's address, and the host may serve only to administer it.
         if port.result.rejected_host and port.address.host in self.domains and WILDCARD not in port.address.host:
-            is_worse = port.before is not None or all(x.result and x.result.rejected_host for x in self._ports)
+            olds = (each.old for each in self._plan.steps if each.old and each.name == self._service.name)
+            had_domain = any(DOMAINS_LABEL in each.annotations.labels for each in olds)
+            is_worse = had_domain or all(x.result and x.result.rejected_host for x in self._ports)
             return self._is_new and is_worse and not self._had_rejected_host
         if port.result.rejected_host:
             return self._is_new and _must_allow_host(port.address, self._service, self._plan, self._hosts)
