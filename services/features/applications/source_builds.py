@@ -6,7 +6,6 @@ import asyncio
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from threading import Event
-from typing import Any
 
 from swarmbus.features.applications.builders import packaging, sensitive_files, source_files
 from swarmbus.features.applications.builders.app_image import PackedApplication, detect_binary_platforms
@@ -113,7 +112,7 @@ def create_build_request(
     owners: Sequence[ServiceSpec],
     nodes: Sequence[Node],
     clock: Clock,
-    report: Callable[[str], Any],
+    report: Callable[[str], None],
     canceled: Event,
 ) -> BuildRequest:
     folder = build.folder

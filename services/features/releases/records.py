@@ -99,7 +99,7 @@ class HintScope(Value, frozen=True, kw_only=True):
     has_package_hint: bool = False
     """Unused. Clients of version 0.4.0 send it."""
     has_planned_setup: bool = False
-    """Whether the command has checked what a setup would do, so that it suggests one itself if that helps."""
+    """Whether the command has checked what a setup would do, which only a leader of version 0.4.0 reads."""
     keeps_replicas: bool = False
     """Whether the next deployment keeps the replica counts, because the application has no stack file."""
 

@@ -219,9 +219,8 @@ def test_following_warning_serves_static_files_of_django(
         "shop/settings.py": DJANGO["shop/settings.py"] + settings,
     }
     directory = write_files(tmp_path / "styles", DJANGO | files)
-    (hint,) = re.findall(r"WhiteNoise, run `swarmctl (.*?) &&", deploy(node, directory, **environment))
-    node.swarmctl(*hint.split())
-    url = re.findall(r"http://[\d.]+:\d+", deploy(node, directory, **environment))[-1]
+    assert "ENABLE_WHITENOISE=1" in deploy(node, directory, **environment)
+    url = re.findall(r"http://[\d.]+:\d+", deploy(node, directory, "--setup", **environment))[-1]
     command = (*node.wrapper, "curl", "-sS", "--noproxy", "*", f"{url}/static/page.txt")
     assert subprocess.check_output(command, text=True) == "from a static file"
     node.swarmctl("stack", "rm", "styles")

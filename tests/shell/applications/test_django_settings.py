@@ -363,6 +363,7 @@ CREATE, MIGRATE = "db create shop_db --attach shop", "RELEASE_COMMAND='python ma
             [CREATE + " --env 'DB_HOST={host}' --env 'DB_NAME={name}'", MIGRATE],
         ),
         (SAFE + POSTGRES % "HOST='localhost'", False, [CREATE, "OVERRIDE_SETTINGS=DATABASES", MIGRATE]),
+        (SAFE + SQLITE.replace("'db.sqlite3'", "os.environ['DATA'] + '/db'"), False, ["DATA=VALUE"]),
         (SAFE + POSTGRES % "HOST='localhost'", True, []),
         (SAFE + POSTGRES % "HOST='db.example.org'", False, []),
         (SAFE + "INSTALLED_APPS = ['django.contrib.staticfiles']", False, ["ENABLE_WHITENOISE=1"]),

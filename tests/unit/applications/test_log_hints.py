@@ -65,6 +65,7 @@ def list_hints(spec: ServiceSpec, output: str) -> list[str]:
         ("""OperationalError: (2003, "Can't connect to MySQL server on 'db' ([Errno -3]""", MYSQL),
         ("ServerSelectionTimeoutError: localhost:27017: [Errno 111] Connection refused", MONGODB),
         ('MongooseError: The `uri` parameter to `openUri()` must be a string, got "undefined".', MONGODB),
+        (" - property SECRET_KEY has failed the following constraints: isString", SECRET),
         ("KeyError: 'SECRET_KEY'", SECRET),
         ("decouple.UndefinedValueError: SECRET_KEY not found. Declare it as envvar", SECRET),
         ("1 validation error for Settings\nsecret_key\n  Field required [type=missing]", SECRET),

@@ -86,6 +86,7 @@ _MISSING_VARIABLE: Final = (
     ),
     re.compile(rf"The {_NAME} setting must not be empty"),
     re.compile(rf'Configuration key "{_NAME}" does not exist'),
+    re.compile(rf"property {_NAME} has failed the following constraints"),
     re.compile(rf"Cannot resolve environment variable: {_NAME}"),
     re.compile(rf"env must have required property '{_NAME}'"),
     re.compile(rf"""\b{_NAME}"?: \[\s*['"](?:Required|Invalid input: expected \w+, received undefined)"""),

@@ -57,10 +57,11 @@ def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool) -> AppNee
         databases.append(DatabaseNeed(DatabaseKind.REDIS, _SOURCE, redis, is_optional=not plain.uses_redis))
     variables = {each.name: each for each in _list_variables(settings, required, has_fixed_database=is_fixed)}
     is_elsewhere = "sqlite" not in engine and host not in {"", TRIAL_HOST} and (has_worked or is_remote_address(host))
+    has_file = plain.sqlite_file and {*re.split(r"[/.]", plain.sqlite_file)}.isdisjoint(required.values())
     return declared._replace(
         databases=tuple(databases),
         variables=tuple(each for each in variables.values() if is_variable_name(each.name)),
-        sqlite_files=(plain.sqlite_file,) if plain.sqlite_file else (),
+        sqlite_files=(plain.sqlite_file,) if has_file else (),
         remote_kinds=tuple(DatabaseKind) if is_elsewhere else (DatabaseKind.REDIS,),
     )
 

@@ -6,7 +6,6 @@ import asyncio
 import json
 import subprocess
 from collections.abc import Mapping
-from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -44,7 +43,11 @@ async def fetch_django_needs(
     if is_withheld or not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
         return declared
     env, canceled = select_build_variables([site], allowed, dict(build.args)), Event()
-    report = partial(asyncio.get_running_loop().call_soon_threadsafe, context.output.print_to_stderr)
+    loop = asyncio.get_running_loop()
+
+    def report(message: str) -> None:
+        loop.call_soon_threadsafe(context.output.print_to_stderr, message)
+
     nodes = await context.client.nodes.list(stale=True)
     request = await asyncio.to_thread(create_build_request, build, env, [site], nodes, context.clock, report, canceled)
     try:
@@ -57,7 +60,12 @@ def load_django_needs(request: BuildRequest, declared: AppNeeds, state: AppState
     script = None if request.is_set("DISABLE_COLLECTSTATIC") else find_manage_script(request)
     if script is None or (toolchain := prepare_python(request)) is None or not toolchain.build_path:
         return None
-    host = state.host if state.host and (state.has_worked or state.url.startswith("https")) else TRIAL_HOST
+    # Default settings often allow a loopback host, which would hide the variable that a domain needs later.
+    host = (
+        TRIAL_HOST
+        if state.host in {"", "localhost", "127.0.0.1"} and not state.has_worked
+        else state.host or TRIAL_HOST
+    )
     words = [
         each.strip("'\"")
         for line in list_command_lines(request.directory, request.start_commands)
@@ -81,4 +89,6 @@ def load_django_needs(request: BuildRequest, declared: AppNeeds, state: AppState
             )
             return parse_probe_output(result.stdout) or EffectiveSettings(kind="unloadable")
 
-        return observe_needs(load, declared, has_worked=state.has_worked)
+        if (needs := observe_needs(load, declared, has_worked=state.has_worked)) is None:
+            request.report("warning: Django's settings failed to load on this computer, so the setup may be incomplete")
+        return needs
