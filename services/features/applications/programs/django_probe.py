@@ -1,4 +1,4 @@
-"""Runs in a task or before a build, and prints the effective settings of a Django server as JSON (``core/app_settings.py``).
+"""Runs in a task or before a build, and prints the settings of a Django server as JSON (``core/app_settings.py``).
 
 The program starts the server's WSGI module, ASGI module, or manage.py with the server's interpreter, directory, and
 variables, and stops it before Django loads the applications. To find a fix, it repeats that with other variables.
@@ -325,7 +325,7 @@ class _Probe:
         return {"unapplied": len(executor.migration_plan(executor.loader.graph.leaf_nodes()))}
 
     def _inspect_database(self) -> dict[str, Any]:
-        engine, name, _ = self._first["database"]
+        engine, name, *_ = self._first["database"]
         base = os.environ["SWARMBUS_PROBE_BASE"]
         if "sqlite" in engine or "spatialite" in engine:
             if "memory" in name or not name:
