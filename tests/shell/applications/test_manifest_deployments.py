@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ from swarmbus import Client
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications import source_builds
 from swarmbus.features.applications.detection.manifests.model import AppManifest
+from swarmbus.features.applications.detection.manifests.reader import DATABASES_MAX, read_app_manifest
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.detection.procfile import extract_shell_line, render_stack_file
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
@@ -23,6 +26,7 @@ from swarmbus.features.releases.workflows.planning import planner
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.security.generated_secrets import SecretFormat, collect_generated_secrets
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
@@ -108,7 +112,7 @@ def test_deployed_application_ignores_blueprint_until_it_adopts_it(tmp_path: Pat
         "serve --port $PORT",
         {"RENDER": "true", "MODE": "production", "SWARMBUS_PERSISTENT_DIRS": "/var/data"},
     )
-    assert 'swarmctl env set shop KEY="$(openssl rand -hex 32)"' in output
+    assert 'swarmctl env set shop KEY="$(openssl rand -base64 32)"' in output
 
 
 def test_procfile_takes_precedence_over_blueprint(tmp_path: Path) -> None:
@@ -251,3 +255,25 @@ def test_preview_omits_release_line_for_remote_database(
     service = f"type: web, startCommand: serve, preDeployCommand: ./migrate, envVars: [{{key: {variable}}}]"
     file, output = load(tmp_path, {"render.yaml": f"services: [{{{service}}}]"}, ttl=ttl)
     assert ("release" in list_lines(file), "release command is ignored" in output) == (is_kept, not is_kept)
+
+
+def test_render_secret_is_base64_and_keeps_its_value(tmp_path: Path) -> None:
+    first, _ = load(tmp_path, {"render.yaml": BLUEPRINT, "requirements.txt": ""}, creates=True)
+    secrets = collect_generated_secrets(first.services)
+    assert len(base64.b64decode(secrets["KEY"], validate=True)) == 32
+    assert collect_generated_secrets(load(tmp_path, {})[0].services) == secrets
+
+
+def test_render_secret_of_earlier_version_stays_hexadecimal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as earlier:
+        earlier.setattr(SecretFormat, "format_key", lambda *_: "ab" * 32)
+        load(tmp_path, {"render.yaml": BLUEPRINT, "requirements.txt": ""}, creates=True)
+    assert collect_generated_secrets(load(tmp_path, {})[0].services) == {"KEY": "ab" * 32}
+
+
+def test_manifest_creates_limited_number_of_databases(tmp_path: Path) -> None:
+    addons = [{"plan": "heroku-postgresql", "as": f"DB{number}"} for number in range(60)]
+    write_files(tmp_path, {"app.json": json.dumps({"addons": addons})})
+    manifest = read_app_manifest(tmp_path)
+    assert len(manifest.databases) == DATABASES_MAX
+    assert "of its 60 databases" in manifest.warnings[-1]

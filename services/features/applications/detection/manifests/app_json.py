@@ -25,6 +25,7 @@ from swarmbus.features.applications.detection.manifests.model import APP_NAME, A
 from swarmbus.features.applications.detection.source_tree import read_json_object
 from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.security.generated_secrets import SecretFormat
 
 APP_JSON: Final = "app.json"
 _DATABASES: Final = {
@@ -73,6 +74,7 @@ def read_app_json(directory: Path) -> AppManifest:
         warnings=ignored.warnings,
         databases=databases,
         file=APP_JSON,
+        secret_format=SecretFormat.HEX,
         release=release,
         replicas=dict(_read_formation(data.get("formation"))),
     )

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed
 from swarmbus.features.releases.interface.attachments import DatabaseNeed
+from swarmbus.kit.model.security.generated_secrets import SecretFormat
 
 APP_NAME: Final = "<application>"
 """Stands for the application's name in a warning, because the readers don't know it."""
@@ -56,6 +57,8 @@ class AppManifest(NamedTuple):
     """The number of tasks with which each process is created."""
     is_for_image: bool = False
     """Whether the manifest describes the image of a Dockerfile, whose paths a native process doesn't have."""
+    secret_format: SecretFormat = SecretFormat.HEX
+    """The form in which the platform generates secrets. An application may decode one as a key."""
 
     @property
     def has_settings(self) -> bool:

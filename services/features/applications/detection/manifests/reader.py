@@ -18,6 +18,8 @@ from swarmbus.kit.errors import InvalidArgument
 _READERS: Final = {APP_JSON: read_app_json, RENDER_YAML: read_render_yaml, FLY_TOML: read_fly_toml}
 """The manifests, in order of precedence."""
 MANIFEST_FILES: Final = frozenset(_READERS)
+DATABASES_MAX: Final = 10
+"""The limit on the databases of a manifest, which a first deployment creates without a confirmation."""
 
 
 def read_app_manifest(directory: Path, preferred: str = "") -> AppManifest:
@@ -42,6 +44,14 @@ def _read_file(directory: Path, name: str) -> AppManifest:
         manifest = _READERS[name](directory)
     except InvalidArgument as error:
         return AppManifest(warnings=(f"{name} is ignored: {error}",), read_error=str(error), file=name)
+    if (count := len(manifest.databases)) > DATABASES_MAX:
+        warning = (
+            f"{name}: only the first {DATABASES_MAX} of its {count} databases are created; for the others, use "
+            "`swarmctl db create` and `swarmctl db attach`"
+        )
+        manifest = manifest._replace(
+            databases=manifest.databases[:DATABASES_MAX], warnings=(*manifest.warnings, warning)
+        )
     attached = {variable for each in manifest.databases for variable in each.variables}
     unset = (each.name for each in manifest.variables if each.is_required and not (each.value or each.is_generated))
     needs = (classify_variable(each, name) for each in unset if each not in attached and is_variable_name(each))

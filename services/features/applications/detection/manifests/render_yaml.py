@@ -51,6 +51,7 @@ from swarmbus.features.applications.detection.source_tree import find_source_fil
 from swarmbus.features.applications.detection.static_site import format_serve_command
 from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.security.generated_secrets import SecretFormat
 from swarmbus.kit.model.syntax.cron import parse_cron
 from swarmbus.spec.text_files import read_user_file
 
@@ -121,6 +122,7 @@ def read_render_yaml(directory: Path) -> AppManifest:
         needs=tuple(each for name, each in needs.items() if name not in variables.declared),
         persistent_paths=tuple(make_paths_relative(each, root).removeprefix("./") for each in disks if each),
         file=RENDER_YAML,
+        secret_format=SecretFormat.BASE64,
         processes=processes if next(iter(services)) in processes else {},
         release=release,
         build=build,

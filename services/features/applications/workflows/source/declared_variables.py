@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Container, Iterable
-from secrets import token_hex
+from secrets import token_bytes
 
 from msgspec.structs import replace
 
@@ -59,11 +59,11 @@ def add_declared_variables(
         if is_generated and (secret := find_generated_secret(deployed, name)):
             values[name] = secret
         elif is_generated and is_new and name not in own and name not in current:
-            values[name] = token_hex(SECRET_BYTES)
+            values[name] = manifest.secret_format.format_key(token_bytes(SECRET_BYTES))
         elif default and not is_generated and (is_new or name in current or manifest.file != APP_JSON):
             values[name] = escape_template(default)
         elif is_required and name not in already_set and name not in own and name not in listed:
-            missing[name] = '"$(openssl rand -hex 32)"' if is_generated else "VALUE"
+            missing[name] = f'"$(openssl rand -{manifest.secret_format} 32)"' if is_generated else "VALUE"
     lines = [f"warning: {each}" for each in manifest.warnings]
     if added := [name for name in values if name not in own and name not in current]:
         lines.append(f"setting variables from {manifest.file}: {', '.join(added)}")
