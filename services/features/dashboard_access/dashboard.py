@@ -48,6 +48,7 @@ class SessionHandlers:
                     "id": each.id,
                     "user": each.user,
                     "description": each.description,
+                    "created_by": each.created_by,
                     "used": each.used_at,
                     "until": each.ends_at,
                     "current": each.id == current,

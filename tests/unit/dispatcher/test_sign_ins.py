@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -20,7 +21,7 @@ from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.features.dashboard_access.core.service import SERVICE, Site, build_dashboard_spec
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
 from swarmbus.kit.messages.sign_ins import RedeemLinkRequest, RevokeSessionsRequest
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Extension, Service
 from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.model.security.sign_ins import (
     CODE_PREFIX,
@@ -32,9 +33,9 @@ from swarmbus.kit.model.security.sign_ins import (
     decode_sign_ins,
     is_sign_ins_resource,
 )
-from swarmbus.kit.model.security.users import User, UserRole, hash_token
+from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, hash_token
 from swarmbus.kit.state.redaction import without_secrets
-from swarmbus.kit.state.transaction import Transaction
+from swarmbus.kit.state.transaction import Transaction, build_remove_op, build_update_op, create
 from tests.support.components.user_requests import build_account, build_state, list_objects
 
 ANA = User(name="ana", role=UserRole.OPERATOR, public_key=b"a" * 32, ends_at=4e9)
@@ -260,3 +261,45 @@ def test_sessions_end_when_dashboard_leaves_its_port() -> None:
         cluster.state = build_state(*(each for each in objects if each.id != "dash"))
         assert (token in cluster.list_ids()) == survives
     assert read_reserved_ports(cluster.state) == {"old.test": {80, 443, 8443, 9443}}
+
+
+ADMINS = (replace(ANA, role=UserRole.ADMIN), replace(BO, role=UserRole.ADMIN))
+
+
+def invite() -> tuple[Cluster, str, str]:
+    """Return a cluster in which a child of Ana's session signed in Bo, that session, and an unused link of Bo."""
+    cluster = Cluster(*ADMINS)
+    first = cluster.redeem(cluster.link())
+    child = cluster.redeem(cluster.link(by=cluster.identify(first)))
+    token = cluster.redeem(cluster.link("bo", cluster.identify(child)))
+    bo = rules.identify_requester(cluster.state, "uid:bo", hash_token(token), cluster.now)
+    assert bo.session.created_by == "ana"
+    cluster.redeem(cluster.link("bo", bo))
+    return cluster, first, cluster.link("bo", bo)
+
+
+@pytest.mark.parametrize("signs_out_first", [False, True])
+def test_revocation_ends_sessions_from_links_for_other_users(signs_out_first: bool) -> None:
+    cluster, first, code = invite()
+    unrelated = cluster.redeem(cluster.link("bo"))
+    if signs_out_first:
+        assert len(cluster.revoke(cluster.identify(first), session_id=first)) == len(cluster.revoke(user="ana")) == 2
+    else:
+        assert len(cluster.revoke(session_id=first)) == 4
+    assert cluster.list_ids() == [unrelated]
+    with pytest.raises(Unauthenticated):
+        cluster.redeem(code)
+
+
+@pytest.mark.parametrize("new", [None, ANA, replace(ADMINS[0], public_key=b"n" * 32)], ids=["rm", "demote", "renew"])
+def test_sessions_end_with_admin_who_issued_their_link(new: User | None) -> None:
+    cluster, loop = invite()[0], SignInCleanupLoop()
+    old = cluster.state.resources["user-ana"]
+    op = build_remove_op(old) if new is None else build_update_op(replace(old, spec=build_account(new).spec))
+    assert cluster.commit(RequestResult(ops=(create(Extension(id="users", spec=KIND_SPEC)), op)))
+    assert cluster.list_ids(name="bo") == []
+    view = PendingState(cluster.state)
+    keys = list(loop.on_store_event(view, Mock(object=old)))
+    (step,) = (each for each in loop.plan(view, keys, cluster.now).steps if each.key == "bo")
+    stored = decode_sign_ins(step.puts[-1])  # Gateways read the stored record.
+    assert stored.sessions == stored.links == ()

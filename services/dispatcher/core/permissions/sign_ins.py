@@ -4,6 +4,8 @@ Invariants:
 
 - Redeeming a link removes it in the write that adds the session, so concurrent attempts conflict and only one succeeds.
 - A link that a session creates for its own user ends with that session, and so does the session that the link starts.
+- A link for another user, and everything that descends from it, ends when its issuer is removed, renewed, demoted, or
+  revoked. It outlasts an issuer who only signs out or expires, because admins invite their teammates that way.
 - A user's record remains, even if it is empty, for as long as their key is valid. Version 0.3.0 backs up these records,
   and would restore a missing one with its revoked sessions.
 """
@@ -11,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -33,11 +35,13 @@ from swarmbus.kit.model.objects import Object, Resource
 from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.model.security.sign_ins import (
     DESCRIPTION_LENGTH_MAX,
+    ISSUERS_MAX,
     LINK_TTL_S,
     LINKS_MAX,
     NEW_LINKS_MAX,
     SESSION_TTL_S,
     SESSIONS_MAX,
+    Issuer,
     LoginLink,
     SignIns,
     StoredLink,
@@ -63,6 +67,7 @@ class Requester(Value, frozen=True, kw_only=True):
 
     user: User | None = None
     session: UserSession | None = None
+    issuers: tuple[Issuer, ...] = ()
 
     def may_manage(self, name: str) -> bool:
         return self.user is None or self.user.role is UserRole.ADMIN or self.user.name == name
@@ -80,7 +85,7 @@ def identify_requester(view: StoreView, addr: str, credential: bytes, now: float
             return Requester(user=user)
         for each in _read(view, user, now).sessions:
             if each.digest == credential:
-                return Requester(user=user, session=each.session)
+                return Requester(user=user, session=each.session, issuers=each.issuers)
     raise Unauthenticated(f"access for {name} was revoked or has expired")
 
 
@@ -94,7 +99,8 @@ def create_link(
     user = _find_managed_user(view, requester, name or own_name)
     if now >= user.ends_at:
         raise FailedPrecondition(f"access for {user.name} has expired: run `swarmctl user renew {user.name}`")
-    link = StoredLink(digest=hash_token(code), ends_at=min(now + LINK_TTL_S, user.ends_at))
+    issuers = _list_issuers(view, requester, user, now)
+    link = StoredLink(digest=hash_token(code), issuers=issuers, ends_at=min(now + LINK_TTL_S, user.ends_at))
     if requester.session is not None and user.name == own_name:
         link = replace(link, ends_at=min(link.ends_at, requester.session.ends_at), parent_id=requester.session.id)
     record = _read(view, user, now)
@@ -105,6 +111,20 @@ def create_link(
         record = replace(record, linked_at=(*recent, now))
     result = _write(view, replace(record, links=(*record.links, link)[-LINKS_MAX:]))
     return result, LoginLink(code=code, user=user.name, ends_at=link.ends_at)
+
+
+def _list_issuers(view: StoreView, requester: Requester, user: User, now: float) -> tuple[Issuer, ...]:
+    """Return the issuers of a new link for a user."""
+    if requester.user is None or requester.user.name == user.name:
+        return requester.issuers
+    if len(requester.issuers) >= ISSUERS_MAX:
+        raise ResourceExhausted("this session descends from too many sign-in links: use `swarmctl dashboard link`")
+    ids = [] if requester.session is None else [requester.session.id]
+    for each in reversed(_read(view, requester.user, now).sessions):
+        if each.session.id in ids and each.session.parent_id:
+            ids.append(each.session.parent_id)
+    issuer = Issuer(user=requester.user.name, user_key=requester.user.public_key, session_ids=tuple(ids))
+    return (*requester.issuers, issuer)
 
 
 def redeem_link(view: StoreView, request: RedeemLinkRequest, session_id: str, token: str, now: float) -> RequestResult:
@@ -123,8 +143,10 @@ def redeem_link(view: StoreView, request: RedeemLinkRequest, session_id: str, to
             used_at=now,
             description=_sanitize(request.description),
             parent_id=link.parent_id,
+            created_by=link.issuers[-1].user if link.issuers else "",
         )
-        sessions = (*_evict_session(record, link.parent_id), StoredSession(digest=hash_token(token), session=session))
+        stored = StoredSession(digest=hash_token(token), session=session, issuers=link.issuers)
+        sessions = (*_evict_session(record, link.parent_id), stored)
         return _write(view, replace(record, links=tuple(x for x in record.links if x is not link), sessions=sessions))
     raise Unauthenticated(_INVALID_LINK)
 
@@ -143,12 +165,23 @@ def revoke_sessions(
     if bool(request.session_id) is bool(request.user):
         raise InvalidArgument("specify either a session or a user")
     name = request.user or _find_session(view, requester, request.session_id, now).user
-    old = _read(view, _find_managed_user(view, requester, name), now)
+    owner = _find_managed_user(view, requester, name)
+    is_sign_out = requester.session is not None and requester.session.id == request.session_id
+
+    def is_revoked(issuer: Issuer) -> bool:
+        return issuer.user == request.user or (request.session_id in issuer.session_ids and not is_sign_out)
+
+    old = _read(view, owner, now)
     new = replace(old, links=(), sessions=())
     if request.session_id:
         others = tuple(each for each in old.sessions if each.session.id != request.session_id)
-        new = _without_ended(replace(old, sessions=others), now)
-    return _write(view, new), tuple(each.session for each in old.sessions if each not in new.sessions)
+        new = _without_ended(_without_issued(replace(old, sessions=others), is_revoked), now)
+    result, ended = _write(view, new), [each.session for each in old.sessions if each not in new.sessions]
+    for record in (_read(view, each, now) for each in _index_users(view).values() if each.name != name):
+        if (remaining := _without_issued(record, is_revoked)) != record:
+            result = replace(result, ops=(*result.ops, *_write(view, remaining).ops))
+            ended += (each.session for each in record.sessions if each not in remaining.sessions)
+    return result, tuple(ended)
 
 
 def record_use(view: StoreView, session_id: str, now: float) -> RequestResult:
@@ -191,7 +224,17 @@ def _read(view: StoreView, user: User, now: float) -> SignIns:
     record = SIGN_INS.read(view, user.name)
     if record is None or not record.belongs_to(user) or now >= user.ends_at:
         return SignIns(user=user.name, user_key=user.public_key)
+    if any(each.issuers for each in record.links) or any(each.issuers for each in record.sessions):
+        admins = {(each.name, each.public_key) for each in _index_users(view).values() if each.role is UserRole.ADMIN}
+        record = _without_issued(record, lambda issuer: (issuer.user, issuer.user_key) not in admins)
     return _without_ended(record, now)
+
+
+def _without_issued(record: SignIns, is_revoked: Callable[[Issuer], bool]) -> SignIns:
+    links = tuple(each for each in record.links if not any(map(is_revoked, each.issuers)))
+    return replace(
+        record, links=links, sessions=tuple(x for x in record.sessions if not any(map(is_revoked, x.issuers)))
+    )
 
 
 def _without_ended(record: SignIns, now: float) -> SignIns:
@@ -241,8 +284,9 @@ class SignInCleanupLoop:
         return [*filter(None, map(SIGN_INS.get_key, view.resources.values()))]
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
-        user = decode_user(event.object) if isinstance(event.object, Resource) else None
-        name = SIGN_INS.get_key(event.object) if user is None else user.name
+        if isinstance(event.object, Resource) and decode_user(event.object):
+            return self.load(view)  # The user may have issued the links of any other.
+        name = SIGN_INS.get_key(event.object)
         return (name,) if name and SIGN_INS.find(view, name) else ()
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:

@@ -97,10 +97,11 @@ async def _list_sessions(context: Context, flags: argparse.Namespace) -> None:
             format_timestamp(each.created_at),
             format_last_active(each.used_at, now),
             format_timestamp(each.ends_at),
+            each.created_by or "-",
         )
         for each in sessions
     ]
-    context.output.table(("ID", "USER", "BROWSER", "SIGNED IN", "LAST USED", "EXPIRES"), rows)
+    context.output.table(("ID", "USER", "BROWSER", "SIGNED IN", "LAST USED", "EXPIRES", "LINK FROM"), rows)
 
 
 def _add_revoke_arguments(parser: CommandParser) -> None:

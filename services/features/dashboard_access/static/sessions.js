@@ -50,6 +50,7 @@ function sessionRow(session, now, showsUser) {
   const details = [
     showsUser && device,
     session.current ? "this browser" : `last active ${ago(now - session.used)}`,
+    session.created_by && `link from ${session.created_by}`,
     `expires ${day(session.until)}`,
   ];
   return el(

@@ -27,6 +27,8 @@ NEW_LINKS_MAX = 20
 """The limit on the links that a viewer or an operator creates within ``LINK_TTL_S``, because each is a Raft write."""
 SESSIONS_MAX = 50
 """The limit on a user's sessions. A new session replaces the least recently used one."""
+ISSUERS_MAX = 10
+"""The limit on a chain of links, each of which was created for another user by the session of the one before."""
 DESCRIPTION_LENGTH_MAX = 80
 
 
@@ -59,17 +61,31 @@ class UserSession(Value, frozen=True, kw_only=True):
     """The browser and its address, as reported at sign-in."""
     parent_id: str = ""
     """The session that created this session's link, if any. This session ends with it."""
+    created_by: str = ""
+    """The admin who created this session's link or its parent's, if that is another user."""
+
+
+class Issuer(Value, frozen=True, kw_only=True):
+    """An admin who created a link for another user."""
+
+    user: str
+    user_key: bytes
+    session_ids: tuple[str, ...] = ()
+    """The session that created the link, and its parents."""
 
 
 class StoredLink(Value, frozen=True, kw_only=True):
     digest: bytes
     ends_at: float
     parent_id: str = ""
+    issuers: tuple[Issuer, ...] = ()
+    """The admins whose links led to this one, oldest first."""
 
 
 class StoredSession(Value, frozen=True, kw_only=True):
     digest: bytes
     session: UserSession
+    issuers: tuple[Issuer, ...] = ()
 
 
 class SignIns(Value, frozen=True, kw_only=True):
