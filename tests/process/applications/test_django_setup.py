@@ -101,7 +101,7 @@ def check_setup(shell: Shell, app: Path) -> None:
     assert "creating database notes-pr_db" in preview
     assert "Buy oat milk" not in read_page(preview)
 
-    assert "swarmctl env unset notes SECRET_KEY" in run("swarmctl stack rm notes")
+    assert "its variables are retained" in run("swarmctl stack rm notes")
     restored = run("swarmctl deploy --setup")
     assert "encrypted with an earlier" not in restored
     assert "Buy oat milk" in read_page(restored)

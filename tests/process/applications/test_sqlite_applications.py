@@ -109,6 +109,6 @@ def test_operator_restores_saved_database_after_setup(tmp_path: Path) -> None:
         assert "copied notes.db" in run("swarmctl deploy --setup --stable=1s")
         assert run("swarmctl exec shop_worker ./add") == "second\n"
         run(restore)
-        assert "swarmctl env unset shop PERSISTENT_PATHS" in run("swarmctl stack rm shop")
+        assert "its variables are retained" in run("swarmctl stack rm shop")
         run("swarmctl deploy --stable=1s")
         assert run("swarmctl exec shop_worker ./add") == "first\n"

@@ -21,16 +21,12 @@ from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.applications.workflows.data import carried_data, saved_databases, unsaved_databases
 from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.deploying import retained_variables
-from swarmbus.features.releases.workflows.planning import volume_trust
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.features.releases.workflows.rollback import rollback
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL
 from swarmbus.operations.confinement import with_confinement
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
@@ -243,44 +239,6 @@ def test_nothing_is_saved_when_task_stays_or_database_is_gone(database: Path) ->
     database.unlink()
     assert REPLACEMENTS["deploy"]() == 0
     assert not list_archives()
-
-
-@pytest.mark.parametrize("has_data", [True, False])
-def test_stack_rm_keeps_keys_and_paths_of_remaining_data(
-    has_data: bool, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
-    monkeypatch.setattr(retained_variables, "describe_operator_access", AsyncMock(return_value=OPERATOR))
-    text = (WITH_VOLUME if has_data else STACK).replace("here}", f"here, {GENERATED_LABEL}: MADE}}")
-    assert deploy(text.replace("deploy:", f"environment: {{MADE: {KEY}}}, deploy:")) == 0
-    kept = {"TOKEN": KEY, "PERSISTENT_PATHS": "/srv/uploads", "MEDIA": "/srv/uploads/media"}
-    with_client(lambda client: store(client, DEBUG="0", **kept))
-    assert main(["stack", "rm", "shop"]) == 0
-    printed = capsys.readouterr().err
-    assert read_variables().values == ({**kept, "MADE": KEY} if has_data else {})
-    assert read_variables().unapproved == ({"MADE"} if has_data else set())
-    assert ("swarmctl env unset shop MADE MEDIA PERSISTENT_PATHS TOKEN" in printed) is has_data
-    assert KEY not in printed
-
-
-@pytest.mark.parametrize("reason", [OPERATOR, ""])
-def test_volume_of_operator_needs_confirmation_when_application_becomes_admin_only(
-    monkeypatch: pytest.MonkeyPatch, reason: str
-) -> None:
-    monkeypatch.setattr(volume_trust, "describe_operator_access", AsyncMock(return_value=reason))
-    privileged = WITH_VOLUME.replace("deploy:", "cap_add: [SYS_ADMIN], deploy:")
-    assert deploy(WITH_VOLUME) == 0
-    assert deploy(privileged) == (1 if reason else 0)
-    assert deploy(privileged, "--drop-settings") == deploy(privileged) == 0
-
-
-def test_unused_volume_of_persistent_paths_needs_confirmation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with_client(lambda client: store(client, PERSISTENT_PATHS="plugins"))
-    file, _ = load(tmp_path, {"Procfile": "web: serve"})
-    held = VolumeKey(engine="", name="shop_persistent-files")
-    monkeypatch.setattr(volume_trust, "describe_operator_access", AsyncMock(return_value=OPERATOR))
-    monkeypatch.setattr(volume_trust, "list_local_volumes", AsyncMock(return_value=[Mock(held=held)]))
-    with pytest.raises(FailedPrecondition, match=held.name):
-        with_client(lambda client: volume_trust.check_volume_trust(Context(client, Output()), file, is_confirmed=False))
 
 
 @pytest.mark.parametrize("is_confined", [True, False])

@@ -29,6 +29,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.app_variables import format_record_name
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
     StackEnd,
@@ -403,3 +404,18 @@ def test_retained_service_expires_with_stack_only_if_it_has_expiry_label(ends: b
     harness.pass_time(DAY_S + 60)
     harness.pass_time(600)
     assert harness.preview_names - {f"{PREVIEW}_data"} == (set() if ends else {f"{PREVIEW}_kept", f"{PREVIEW}_own"})
+
+
+@pytest.mark.parametrize("data", ["none", "volume", "database"])
+def test_variables_expire_only_with_last_data(data: str) -> None:
+    harness, name = Harness(), format_record_name(PREVIEW, 1)
+    spec = ConfigSpec(annotations=Annotations(name=name, labels=labels(PREVIEW)))
+    harness.swarm.write(create(Config(id=ConfigId("variables"), spec=spec)))
+    if data == "volume":
+        harness.run(PREVIEW, "files", f"{PREVIEW}_unlisted", labels(PREVIEW))
+    elif data == "database":
+        harness.run(PREVIEW, "main", "", {**labels(PREVIEW, ends=False), RETAINED_LABEL: ""})
+    for seconds in (3 * DAY_S + 60, 600, 600):
+        harness.pass_time(seconds)
+    assert expiry_record_name(PREVIEW) not in harness.preview_names
+    assert (name in harness.preview_names) is (data != "none")

@@ -14,6 +14,7 @@ Invariants:
 - Each removal also updates the expiry record. If a user changed the expiry time in the meantime, the transaction
   conflicts and removes nothing.
 - A volume is retained if it existed before the stack, or if any remaining service could mount it.
+- An application's variables are removed only after its last volume and retained service, so they can outlast it.
 - One wrong clock can't expire a stack, because the expiry time must have passed on most nodes.
 """
 
@@ -36,6 +37,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
+from swarmbus.kit.model.workloads.app_variables import parse_record_revision
 from swarmbus.kit.model.workloads.stack_expiry import LEFT, StackEnd, expires_with_stack, parse_expiry_record
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -197,8 +199,14 @@ def _find_unused_stack_objects(
             and expiry.includes(_get_labels(config))
             and config.id not in payloads
             and config.name.lower() not in error_pages
+            and not (parse_record_revision(config.spec.annotations) and _has_data(view, expiry.stack))
         ):
             yield config
+
+
+def _has_data(view: PlannerView, stack: str) -> bool:
+    has_service = any(_get_labels(each).get(STACK_LABEL) == stack for each in view.services.values())
+    return has_service or any(each.name.startswith(f"{stack}_") for each in view.local_volumes.values())
 
 
 def _iter_current_and_previous_specs(view: PlannerView) -> Iterator[ServiceSpec]:

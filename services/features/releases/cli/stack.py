@@ -29,7 +29,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
-from swarmbus.features.releases.workflows.deploying.retained_variables import prepare_removal, remove_other_variables
+from swarmbus.features.releases.workflows.deploying.retained_variables import prepare_removal, retain_variables
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
@@ -421,7 +421,9 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     if not (services or others or retained or has_release) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
     has_retained = any(noun == "service" for noun, _ in retained)
-    keeps_variables = end is None and await prepare_removal(context, stack, services, has_retained=has_retained)
+    keeps_variables = (end is None or has_retained) and await prepare_removal(
+        context, stack, services, has_retained=has_retained
+    )
     outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
     while has_release and not outcome:  # A release or its rollback can create services until it finishes.
         if context.clock.monotonic() >= deadline:
@@ -432,7 +434,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     keepers = await context.client.services.list(Filters(labels={STACK_LABEL: stack, RETAINED_LABEL: ""}))
     needed = await _list_needed_objects(context, keepers)
     unneeded = [each for each in others if each not in needed]
-    if keeps_variables:
+    if keeps_variables or end is not None or outcome:  # The leader removes a preview's variables after its data.
         unneeded = [each for each in unneeded if each[0] != "config" or not is_record_name(stack, each[1])]
     others_outcome = await context.run_for_each(unneeded, lambda each: remove_stack_resource(context, *each))
     if end is not None:
@@ -444,7 +446,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     else:
         await _report_remaining_volumes(context, services, keepers)
     if keeps_variables and not outcome:
-        await remove_other_variables(context, stack)
+        await retain_variables(context, stack, services)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

@@ -1,49 +1,53 @@
-"""Keeps the variables that an application's remaining data needs, when ``stack rm`` removes the application.
+"""Keeps all of an application's variables and settings when ``stack rm`` leaves any of its data.
 
 Invariants:
 
 - A key that exists only in the services is stored before they are removed.
-- No variable is removed while a service of the application remains.
+- Only a ``stack rm`` that finds no data removes the record. If the user can't list the data, it counts as present.
 - A variable stays unapproved, and a key from a spec that an operator could edit becomes unapproved.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unimplemented
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.objects import Config, Service
 from swarmbus.kit.model.security.generated_secrets import collect_generated_secrets
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import ConfigSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import get_volume_key
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
-from swarmbus.kit.model.workloads.persistent_paths import get_entry_path
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.workloads.app_variables import (
+    VariableChanges,
+    is_app_process,
+    parse_record_revision,
+)
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
-from swarmbus.operations.context import Context
+from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.variables_record import AppVariables, apply_changes, fetch_variables, update_variables
 
-_GENERATED_KEY: Final = re.compile(r"[0-9a-f]{64}|[\w-]{43}=")
-_KEY_NAME: Final = re.compile(r"SECRET_KEY|ENCRYPTION|FERNET|PEPPER|SALT")
+DATA_LABEL: Final = "swarmctl.data"
+"""The label of a retained record. It lists the starts of the names of the volumes that the removed services had."""
+_ELSEWHERE: Final = "/"
+"""Stands for data whose removal the cluster can't detect, such as a host directory."""
+_UNTIL: Final = re.compile(r"@([0-9]{1,12})")
+"""The entry for the files that nodes keep, with the Unix time by which they are deleted."""
+_KEPT_FILES_S: Final = 7 * 86400 + 3600
+"""The time for which nodes keep a task's files, and an hour for the task to stop."""
 _DATABASE_URL: Final = re.compile(r"(?:postgres|mysql|mariadb|mongodb|redis)[\w+]*://")
 
 
-def select_data_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the names of the keys, of ``PERSISTENT_PATHS``, and of the variables that refer to those paths."""
-    paths = list(filter(None, (get_entry_path(x.strip()) for x in environment.get(PERSISTENT_PATHS, "").split(","))))
-    return sorted(
-        name
-        for name, value in environment.items()
-        if _GENERATED_KEY.fullmatch(value) or _KEY_NAME.search(name) or any(each in value for each in paths)
-    )
-
-
 async def prepare_removal(context: Context, app: str, services: Sequence[Service], *, has_retained: bool) -> bool:
-    """Return whether some variables must outlive the services. If so, store the services' generated secrets too."""
+    """Return whether the variables must outlive the services. If so, store the services' generated secrets too."""
     try:
         stored = await fetch_variables(context.client, app)
     except FailedPrecondition:  # The record is invalid, so the command must be able to remove it.
@@ -51,9 +55,9 @@ async def prepare_removal(context: Context, app: str, services: Sequence[Service
     processes = [each for each in services if is_app_process(each.spec)]
     sources = [each.spec for each in await select_most_trusted(context, processes)] if processes else []
     generated = {x: value for x, value in collect_generated_secrets(sources).items() if x not in stored.values}
-    if not (generated or select_data_variables(stored.environment)):
+    if not (generated or _without_attachments(stored).values):
         return False
-    if not (has_retained or await _has_data(context, app, services, stored)):
+    if not (has_retained or any(_list_data(services, stored)) or await _has_unused_data(context, app)):
         return False
     is_admin, admin_only = await context.get_role() is UserRole.ADMIN, await fetch_admin_only(context, sources)
     is_trusted = all(admin_only.describe(each, is_current=True) for each in sources)
@@ -68,29 +72,64 @@ async def prepare_removal(context: Context, app: str, services: Sequence[Service
     return True
 
 
-async def _has_data(context: Context, app: str, services: Sequence[Service], stored: AppVariables) -> bool:
-    mounts = (mount for each in services for mount in each.spec.task.container.mounts)
-    if any(each.type is not MountType.TMPFS and not each.read_only for each in mounts):
-        return True
-    if stored.requests or any(map(_DATABASE_URL.match, stored.environment.values())):
+def _list_data(services: Sequence[Service], stored: AppVariables) -> Iterator[str]:
+    """Yield the entries of ``DATA_LABEL``."""
+    for task in (each.spec.task for each in services):
+        local = list(find_local_volume_mounts(task))
+        for mount in task.container.mounts:
+            if mount in local:
+                yield mount.source.partition("{{")[0] or _ELSEWHERE
+            elif mount.type is not MountType.TMPFS and mount.source and not mount.read_only:
+                yield _ELSEWHERE
+    yield from (f"{each.name}-" for each in stored.requests)  # The volumes of a database start with its name.
+    if any(map(_DATABASE_URL.match, stored.environment.values())):
+        yield _ELSEWHERE
+
+
+async def _find_record(context: Context, app: str) -> tuple[Config | None, list[str]]:
+    """Return the newest record, and the unexpired entries of its ``DATA_LABEL``."""
+    configs = await context.client.configs.list(Filters(labels={STACK_LABEL: app}), bare=True)
+    records = (each for each in configs if parse_record_revision(each.spec.annotations) and not each.superseded_by)
+    record = max(records, key=lambda each: parse_record_revision(each.spec.annotations), default=None)
+    entries = [] if record is None else record.spec.annotations.labels.get(DATA_LABEL, "").split()
+    now = await fetch_cluster_time(context) if entries else 0.0
+    return record, [each for each in entries if not (until := _UNTIL.fullmatch(each)) or now < int(until[1])]
+
+
+async def _has_unused_data(context: Context, app: str) -> bool:
+    _, known = await _find_record(context, app)
+    if _ELSEWHERE in known or any(map(_UNTIL.fullmatch, known)):
         return True
     with suppress(PermissionDenied, Unimplemented):
-        return any(get_volume_key(x.held).name.startswith(f"{app}_") for x in await list_local_volumes(context.client))
+        volumes = await list_local_volumes(context.client)
+        return any(each.name.startswith((f"{app}_", *known)) for each in volumes)
     return True
 
 
-async def remove_other_variables(context: Context, app: str) -> None:
-    """Remove the variables and attachments that the data doesn't need, and report the remaining ones."""
+def _without_attachments(stored: AppVariables) -> AppVariables:
+    entries = (key for each in stored.requests for key in each.entries)
+    return apply_changes(stored, VariableChanges(values=dict.fromkeys(entries)))
 
-    def remove(old: AppVariables) -> AppVariables:
-        others = old.values.keys() - select_data_variables(old.environment)
-        return apply_changes(old, VariableChanges(values=dict.fromkeys(others)))
 
+async def retain_variables(context: Context, app: str, services: Sequence[Service], *, has_files: bool = False) -> None:
+    """Record the data of the removed services, and report the variables. Detach the databases, to allow ``db rm``."""
     note, is_admin = context.output.print_to_stderr, await context.get_role() is UserRole.ADMIN
     try:
-        _, retained = await update_variables(context.client, app, remove, is_admin=is_admin)
+        _, known = await _find_record(context, app)
+        if has_files:
+            known.append(f"@{int(await fetch_cluster_time(context)) + _KEPT_FILES_S}")
+        stored, _ = await update_variables(context.client, app, _without_attachments, is_admin=is_admin)
+        (record, _), data = await _find_record(context, app), sorted({*known, *_list_data(services, stored)})
+        if record is None:
+            return
+
+        def with_data(spec: ConfigSpec) -> ConfigSpec:
+            labels = {**spec.annotations.labels, DATA_LABEL: " ".join(data)}
+            return replace(spec, annotations=replace(spec.annotations, labels=labels))
+
+        await context.client.configs.update(record.id, with_data)
     except SwarmError as error:
         note(f"warning: the variables of {app} remain: {error}")
         return
-    if names := " ".join(sorted(retained.values)):
-        note(f"the variables that its data needs are retained: to delete them, run `swarmctl env unset {app} {names}`")
+    command = f"swarmctl config rm {record.name}" if _ELSEWHERE in data else f"swarmctl stack rm {app}"
+    note(f"its variables are retained with its data: after that is gone, run `{command}` to delete them")

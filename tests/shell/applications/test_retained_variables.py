@@ -1,0 +1,71 @@
+"""An application's variables last as long as any of its data."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+from swarmbus.cli.swarmctl import main
+from swarmbus.features.releases.workflows.deploying import retained_variables
+from swarmbus.kit.model.attachments import AttachmentRequest
+from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.variables_record import AppVariables, fetch_variables
+from tests.shell.applications.test_app_variables import deploy, server, store, with_client  # noqa: F401
+from tests.shell.permissions.test_redeployment_safety import OWN, deploy_services, process
+
+pytestmark = pytest.mark.usefixtures("server")
+VALUES = {"APP_KEY": "c2hvcnQ", "DEBUG": "0"}
+
+
+def remove_stack() -> AppVariables:
+    assert main(["stack", "rm", "shop"]) == 0
+    return with_client(lambda client: fetch_variables(client, "shop"))
+
+
+@pytest.mark.parametrize("name", ["shop_data", "uploads"])
+def test_stack_rm_keeps_all_variables_until_last_volume_is_gone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    volumes = [LocalVolume(id="v", node_id="n1", held=HeldVolume(name=name))]
+    monkeypatch.setattr(retained_variables, "list_local_volumes", AsyncMock(return_value=volumes))
+    text = f"services: {{web: {{image: web, volumes: ['data:/data']}}}}\nvolumes: {{data: {{name: {name}}}}}"
+    deploy(text, resolve_image="never", wait=False)
+    with_client(lambda client: store(client, **VALUES))
+    assert remove_stack() == remove_stack() == AppVariables(values=VALUES)
+    volumes.clear()
+    assert not remove_stack().values
+
+
+def test_stack_rm_detaches_database_and_keeps_generated_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retained_variables, "describe_operator_access", AsyncMock(return_value="an operator"))
+    deploy_services(web=process(OWN))
+    request = AttachmentRequest(noun="database", name="main", prefix="DATABASE")
+    with_client(lambda client: store(client, **VALUES, **request.entries))
+    assert remove_stack() == AppVariables(values={**VALUES, "KEY": OWN}, unapproved=frozenset({"KEY"}))
+
+
+def test_variables_of_host_directory_stay_until_printed_command(capsys: pytest.CaptureFixture[str]) -> None:
+    deploy_services(web=process(volumes=["/srv/shop:/data"]))
+    with_client(lambda client: store(client, **VALUES))
+    assert remove_stack().values == remove_stack().values == VALUES
+    assert main(capsys.readouterr().err.split("`")[-2].split()[1:]) == 0
+    assert not with_client(lambda client: fetch_variables(client, "shop")).values
+
+
+def test_stack_rm_removes_variables_without_data() -> None:
+    deploy_services(web=process())
+    with_client(lambda client: store(client, **VALUES))
+    assert not remove_stack().values
+
+
+def test_variables_stay_while_nodes_keep_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retained_variables, "fetch_cluster_time", clock := AsyncMock(return_value=0))
+    with_client(lambda client: store(client, **VALUES))
+    with_client(
+        lambda x: retained_variables.retain_variables(Context(x, CallbackReporter(None)), "shop", (), has_files=True)
+    )
+    clock.return_value = 7 * 86400
+    assert remove_stack().values == VALUES
+    clock.return_value = 8 * 86400
+    assert not remove_stack().values
