@@ -31,6 +31,7 @@ from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLo
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
 from swarmbus.dispatcher.core.orchestrator.version_gc import SecretConfigVersionCollector, SpecVersionCollector
+from swarmbus.dispatcher.core.permissions.exposed_volumes import ExposedVolumeLoop
 from swarmbus.dispatcher.core.permissions.operator_volumes import OperatorVolumeLoop
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import ReservedHostnamesLoop
 from swarmbus.dispatcher.core.permissions.sign_ins import SignInCleanupLoop
@@ -72,6 +73,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         StackExpiryLoop(),  # Runs early, so that later loops skip expired stacks.
         OneOffCleanupLoop(),  # Runs early, so that later loops skip the services that it removes.
         OperatorVolumeLoop(),  # This loop doesn't depend on the other loops.
+        ExposedVolumeLoop(),  # This loop doesn't depend on the other loops.
         ReservedHostnamesLoop(),  # This loop doesn't depend on the other loops.
         SignInCleanupLoop(),  # This loop doesn't depend on the other loops.
         BindDirectoryLoop(),  # Records where a task ran before the task is orphaned, replaced, or deleted.

@@ -158,6 +158,8 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     """If set, the plan is rejected unless this is the number of the stack's latest release, or 0 if it has none."""
     runtimes: dict[str, str] = {}
     """The runtimes that the deployment bundled, with their versions, by service name."""
+    input_digests: tuple[str, ...] = ()
+    """Digests of the names of the outside files and shell variables that the deployment read."""
     commit: str = ""
     commit_message: str = ""
     is_dirty: bool = False

@@ -9,6 +9,7 @@ from contextlib import suppress
 import msgspec
 
 from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
+from swarmbus.dispatcher.core.permissions.protection import list_operator_scopes, select_covering_scopes
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
@@ -59,6 +60,17 @@ def _replaces_broken_version(view: StoreView, service: Service) -> bool:
     return False
 
 
+def _may_restore_operator_spec(view: StoreView, service: Service) -> bool:
+    stack = get_stack_name(service)
+    records = decode_releases([each for each in view.resources.values() if stack and get_release_stack(each) == stack])
+    active = (each.release for each in records if each.release.state.is_active)
+    if not any(each.restores or each.state is ReleaseState.ROLLING_BACK for each in active):
+        return False
+    # An operator may also have changed a removed service outside of any release.
+    is_in_doubt = service.id not in view.services and bool(select_covering_scopes(list_operator_scopes(view), service))
+    return is_in_doubt or any(each.author is not None for each in records)
+
+
 PART = RulesPart(
     reserved_labels={
         ATTACHMENTS_LABEL: ON_SERVICES,
@@ -72,5 +84,6 @@ PART = RulesPart(
     restore_object=stop_restored_release,
     is_only_own_change=is_only_verify_change,
     replaces_broken_version=_replaces_broken_version,
+    may_restore_operator_spec=_may_restore_operator_spec,
     stack_history=ReleaseHistory(),
 )

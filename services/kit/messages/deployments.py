@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from swarmbus.kit.messages.method import Empty, declare_user_query
+from swarmbus.kit.messages.method import declare_user_query
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, SecretSpec
 from swarmbus.kit.model.value import Value
@@ -44,4 +44,20 @@ class CheckDeploymentRequest(Value, frozen=True, kw_only=True):
     """The services, in the order in which they are deployed."""
 
 
-CHECK_DEPLOYMENT = declare_user_query("control.check_deployment", CheckDeploymentRequest, Empty)
+class ExposedVolume(Value, frozen=True, kw_only=True):
+    """A volume that an admin-only service gains, although an operator could have written to it."""
+
+    name: str
+    service: str
+    privilege: str
+    """The reason that the service is admin-only, worded to follow its name."""
+    is_known: bool
+    """Whether a service that an operator could change is known to have mounted it."""
+
+
+class CheckDeploymentReply(Value, frozen=True, kw_only=True):
+    exposed_volumes: tuple[ExposedVolume, ...] | None = None
+    """None for a user who isn't an admin, and from a leader of version 0.4.0 or earlier."""
+
+
+CHECK_DEPLOYMENT = declare_user_query("control.check_deployment", CheckDeploymentRequest, CheckDeploymentReply)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import ClassVar, Final
 
@@ -47,6 +47,27 @@ class LocalFileReader(FileReader):
             str(directory),
             "replace build with an image, or with a command that is installed on the nodes",
         )
+
+
+class RecordingFileReader(LocalFileReader):
+    """Records the files that one stack reads."""
+
+    def __init__(self) -> None:
+        self._paths: set[Path] = set()
+
+    def read_bytes(self, path: Path) -> bytes:
+        self._paths.add(path)
+        return super().read_bytes(path)
+
+    def read_text(self, path: Path, where: str) -> str:
+        self._paths.add(path)
+        return super().read_text(path, where)
+
+    def list_outside_paths(self, directory: Path, others: Iterable[Path]) -> tuple[str, ...]:
+        """Return the recorded and other paths that resolve to a location outside a directory, relative to it."""
+        root, paths = os.path.realpath(directory), map(os.path.realpath, (*self._paths, *others))
+        outside = {os.path.relpath(each, root) for each in paths if not Path(each).is_relative_to(root)}
+        return tuple(sorted(os.fsencode(each).decode(errors="replace") for each in outside))
 
 
 LOCAL_FILES: Final = LocalFileReader()

@@ -33,7 +33,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs, sign_ins
 from swarmbus.kit.messages import exec as commands
-from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import USER, Call, Empty
@@ -80,6 +80,7 @@ AT = 1_700_000_000.0
 class ControlServer:
     """Serves every control method. Set its attributes to script its behavior."""
 
+    check_reply = CheckDeploymentReply(exposed_volumes=())
     missing_image_reason = ""
     """The reason in the error for an image that ``registry`` lacks. Earlier releases give none."""
     local_digests: tuple[str, ...] | None = None
@@ -180,7 +181,7 @@ class ControlServer:
         self.register(table, METRICS, lambda context, request: MetricsReply(services=self.metrics))
         self.register(table, NODE_USAGE, lambda context, request: NodeUsageList())
         self.register(table, CHECK_QUOTAS, lambda context, request: CheckQuotasReply())
-        self.register(table, CHECK_DEPLOYMENT, lambda context, request: Empty())
+        self.register(table, CHECK_DEPLOYMENT, lambda context, request: self.check_reply)
         self.register(table, control.COUNT_TASKS, lambda context, request: join_parts(list(count_tasks(self.state))))
         self.register(table, RESOLVE, self._resolve_image)
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())

@@ -260,6 +260,9 @@ def test_list_shows_primary_lag_and_survival() -> None:
     cluster = Cluster()
     status = cluster.fetch_status()
     assert (status.state, status.node, status.warnings) == (DatabaseState.READY, cluster.node_of(2), ())
+    public = replace(status, definition=replace(status.definition, is_public=True))
+    header, rows = output.build_table([status, public], cluster.now)
+    assert [each[-1] for each in (header, *rows)] == ["PUBLIC PORT", "-", str(status.definition.port)]
     header, (row,) = output.build_table([status], cluster.now)
     cells = dict(zip(header, row, strict=True))
     assert cells["STANDBYS"] == f"{cluster.node_of(1)} (lag 2KiB), {cluster.node_of(3)} (lag 2KiB)"

@@ -7,11 +7,21 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.dispatcher.core.permissions.operator_volumes import (
     FIRST_REPORT_S,
     OPERATOR_VOLUMES,
     list_isolated_volumes,
+)
+from swarmbus.features.releases.records import (
+    Release,
+    ReleasePlan,
+    ReleaseRecord,
+    ReleaseState,
+    encode_release,
+    pack_plan,
 )
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control
@@ -26,7 +36,7 @@ from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, buil
 from swarmbus.kit.model.typed_data.node_reports import HOST_VOLUMES
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction import Transaction, create
 from tests.support.components.user_requests import (
     OPERATOR,
     SITE_OPERATOR,
@@ -175,3 +185,46 @@ def test_node_with_too_many_host_volumes_reports_mounted_ones_and_its_doubt() ->
     assert truncate_to_size_limit(node.description) == node.description
     assert DATA in list_host_volumes([node])
     assert not reports_host_volumes(node)
+
+
+@pytest.mark.parametrize("author", [SITE_OPERATOR, None], ids=["operator", "admin"])
+@pytest.mark.parametrize("fields", [{"restores": 1}, {"state": ReleaseState.ROLLING_BACK}, {}], ids=str)
+def test_admins_rollback_restores_record_of_operators_service(author, fields) -> None:
+    first, plan = Release(id="r1", stack="site", number=1, by="", started_at=0), pack_plan(ReleasePlan(stack="site"))
+    state = build_state(
+        encode_release(
+            ReleaseRecord(release=replace(first, state=ReleaseState.SUCCEEDED), author=author, packed_plan=plan)
+        ),
+        encode_release(ReleaseRecord(release=replace(first, id="r2", number=2, **fields), packed_plan=plan)),
+    )
+    request = control.CreateServiceRequest(spec=MOUNTED.spec)
+    result = PermissionCheck(None, state).evaluate(lambda: create_service(state, request, "s1", 0), request)
+    state.apply(Transaction(client="admin", sequence=1, at=0, ops=result.ops))
+    assert list_isolated(state) == ((DATA.name,) if author and fields else ())
+
+
+@pytest.mark.parametrize("source", ["site_files", "site_{{.Node.Hostname}}"])
+def test_volume_stays_exposed_after_its_service_until_admin_only_service_mounts_it(source: str) -> None:
+    def native(volume: str) -> ServiceSpec:
+        container = replace(mounting(volume).task.container, image="", command=("serve",))
+        return replace(mounting(), task=replace(mounting().task, driver="process", container=container))
+
+    def find_gained() -> list[tuple[str, bool]]:
+        after = build_state(Service(id="s1", spec=native(source)))
+        return [(each.name, each.is_known) for each in VolumeExposure(swarm.state).find_gained(after, ["site_web"])]
+
+    swarm = MemorySwarm(1)
+    swarm.write(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(SITE_OPERATOR)))
+    swarm.create_service(replace(mounting(), task=replace(mounting("site_files").task, driver="fake")))
+    swarm.advance_time(60)
+    assert find_gained() == [("site_files", True)]
+    swarm.remove_service("site_web")
+    swarm.become_leader()
+    swarm.advance_time(60)
+    assert find_gained() == [("site_files", True)]
+    swarm.create_service(replace(native("site_files"), annotations=Annotations(name="own")))
+    swarm.advance_time(60)
+    assert find_gained() == []
+    swarm.remove_service("own")
+    swarm.advance_time(60)
+    assert find_gained() == [("site_files", False)]

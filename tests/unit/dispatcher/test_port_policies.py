@@ -28,7 +28,6 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionD
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest, PlannedSecret
-from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
@@ -168,7 +167,7 @@ def test_deployment_check_accepts_new_tls_and_htpasswd_secrets_without_seeing_th
     secrets = tuple(PlannedSecret(action="create", spec=build_secret(name, b"").spec) for name in ("cert", "users"))
     planned = PlannedService(name="shop_web", spec=build_spec("tls-secret=cert,basic-auth=users"))
     request = CheckDeploymentRequest(stack="shop", secrets=secrets, services=(planned,))
-    assert run_to_completion(check_deployment(StoreState(), request, 1.0, None)) == Empty()
+    assert run_to_completion(check_deployment(StoreState(), request, 1.0, None)).exposed_volumes == ()
 
 
 def test_htpasswd_accepts_comments_crlf_and_byte_order_mark() -> None:

@@ -66,6 +66,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether an update changes only the feature's own settings, so that it doesn't rerun a job."""
     replaces_broken_version: Callable[[StoreView, Service], bool] = lambda view, service: False
     """Returns whether a service's previous version never worked, so that a failing update continues."""
+    may_restore_operator_spec: Callable[[StoreView, Service], bool] = lambda view, service: False
+    """Returns whether a service is about to be written by a rollback, with a spec that may be an operator's."""
     stack_history: StackHistory | None = None
     """The record of the deployments of stacks. At most one feature has it."""
 

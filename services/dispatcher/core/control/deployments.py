@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.control.port_shares import check_port_usage, get_s
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, find_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.kit.messages.control import (
@@ -25,8 +26,13 @@ from swarmbus.kit.messages.control import (
     RemoveServiceRequest,
     build_spec_update,
 )
-from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest, PlannedConfig, PlannedSecret
-from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.deployments import (
+    CHECKED_OBJECTS_MAX,
+    CheckDeploymentReply,
+    CheckDeploymentRequest,
+    PlannedConfig,
+    PlannedSecret,
+)
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
@@ -41,7 +47,7 @@ from swarmbus.kit.state.transaction import Transaction
 
 def check_deployment(
     state: StoreState, request: CheckDeploymentRequest, now: float, raft: RaftStatus | None, user: User | None = None
-) -> Slices[Empty]:
+) -> Slices[CheckDeploymentReply]:
     """Raise the error of the first write that the cluster would reject. ``state`` is read only before the first pause."""
     check_planned_counts(
         CHECKED_OBJECTS_MAX,
@@ -51,6 +57,7 @@ def check_deployment(
         services=request.services,
     )
     port_usage = measure_port_usage(state)
+    exposure = VolumeExposure(state) if user is None else None
     trial = _Trial(state.copy_without_tasks(), now, raft, user)
     for network in request.networks:
         yield
@@ -68,7 +75,10 @@ def check_deployment(
         with name_rejected_object("service", planned.name):
             trial.write_service(request.stack, planned)
     check_port_usage(f"deploy stack {request.stack}", request.stack, user, port_usage, measure_port_usage(trial.state))
-    return Empty()
+    names = (each.name for each in request.services)
+    return CheckDeploymentReply(
+        exposed_volumes=None if exposure is None else tuple(exposure.find_gained(trial.state, names))
+    )
 
 
 class _Trial:

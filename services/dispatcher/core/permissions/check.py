@@ -28,7 +28,7 @@ from swarmbus.dispatcher.core.base.results import RequestResult, check_version
 from swarmbus.dispatcher.core.permissions import dropped_grants
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
 from swarmbus.dispatcher.core.permissions.logins import with_stored_login
-from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record
+from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record, build_restored_record
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
@@ -106,7 +106,9 @@ class PermissionCheck:
         """
         if self._user is None:
             result = handler()
-            return replace(result, ops=(*result.ops, *self._revoke_grants(request, result)))
+            return replace(
+                result, ops=(*result.ops, *self._revoke_grants(request, result), *self._restore_record(request, result))
+            )
         state, request = self._state, self.complete(request)
         if isinstance(request, CreateServiceRequest | UpdateServiceRequest) and request.spec is not None:
             stored = None
@@ -135,6 +137,12 @@ class PermissionCheck:
                 grants = self._record_dropped_grant(old, new)
         ops = (build_update_op(each) if each.meta.version else create(each) for each in records.values())
         return replace(result, ops=(*result.ops, *ops, *grants))
+
+    def _restore_record(self, request: object, result: RequestResult) -> Iterator[Op]:
+        is_written = result.ops and isinstance(request, CreateServiceRequest | UpdateServiceRequest)
+        if is_written and isinstance(result.obj, Service):
+            for each in build_restored_record(self._state, result.obj):
+                yield build_update_op(each) if each.meta.version else create(each)
 
     def _revoke_grants(self, request: object, result: RequestResult) -> tuple[Op, ...]:
         """Return the writes with which an admin's request overrides the grants that operators have dropped."""

@@ -7,6 +7,7 @@ volumes. The leader sends those names with each task, and the node rejects the t
 Invariants:
 
 - The record is written in the same transaction as the operator's change, and lasts as long as the service.
+- An admin's rollback writes the record too, if it may restore an operator's code.
 - An admin's change doesn't clear the record, because the service may still run the operator's code. An admin who gives
   the spec itself host access has accepted that, so the record doesn't apply to such a spec.
 """
@@ -17,8 +18,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from swarmbus.dispatcher.core.base.records import RecordKind
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes, select_covering_scopes
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.extensions import OPERATOR_VOLUMES_KIND
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion
@@ -37,6 +40,8 @@ OPERATOR_VOLUMES: Final = RecordKind(
 )
 UPGRADE: Final = "upgrade"
 """The key of the record that shows that the services of earlier releases have their records."""
+EXPOSED_PREFIX: Final = "exposed."
+"""The start of the keys that belong to ``exposed_volumes.py``."""
 FIRST_REPORT_S: Final = 60.0
 """The time that a node gets to report its host volumes after it has connected."""
 
@@ -52,6 +57,13 @@ def build_operator_record(view: StoreView, service: Service) -> tuple[Extension 
         versions += (service.previous_spec.task,)
     names |= {name for task in versions for name in list_volume_sources(task) if name in known}
     return OPERATOR_VOLUMES.build(view, service.id, tuple(sorted(names)))
+
+
+def build_restored_record(view: StoreView, service: Service) -> tuple[Extension | Resource, ...]:
+    """Return the record for an admin's write of a service, which needs one only as a part of a rollback."""
+    puts = build_operator_record(view, service)
+    is_restored = puts and any(part.may_restore_operator_spec(view, service) for part in load_parts(RulesPart))
+    return puts if is_restored and not Protection(view).list_privileges(service.spec) else ()
 
 
 def list_isolated_volumes(view: StoreView, spec: SpecVersion) -> tuple[str, ...]:
@@ -89,7 +101,8 @@ class OperatorVolumeLoop:
 
     def load(self, view: PlannerView) -> list[Key]:
         self._had_operators = bool(list_operator_scopes(view))
-        return [UPGRADE, *filter(None, map(OPERATOR_VOLUMES.get_key, view.resources.values()))]
+        keys = filter(None, map(OPERATOR_VOLUMES.get_key, view.resources.values()))
+        return [UPGRADE, *(key for key in keys if not key.startswith(EXPOSED_PREFIX))]
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         if isinstance(event.old, Service) and event.new is None and OPERATOR_VOLUMES.find(view, event.old.id):

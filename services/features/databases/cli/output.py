@@ -21,11 +21,17 @@ _STYLES: Final = {DatabaseState.READY: TextStyle.PLAIN, DatabaseState.UNAVAILABL
 
 
 def build_table(statuses: Sequence[DatabaseStatus], now: float) -> tuple[tuple[str, ...], list[Row]]:
-    """Return the header and the rows. The columns for members appear only if a database has members."""
-    if all(each.replication is None for each in statuses):
-        return HEADER, [build_row(each, now) for each in statuses]
-    rows = [(*build_row(each, now), *_summarize_replication(each.replication)) for each in statuses]
-    return (*HEADER, "STANDBYS", "SURVIVES FAILURE"), [*rows]
+    """Return the header and the rows. The columns for members and public ports appear only if a database has some."""
+    header: tuple[str, ...] = HEADER
+    rows = [build_row(each, now) for each in statuses]
+    if any(each.replication is not None for each in statuses):
+        header += ("STANDBYS", "SURVIVES FAILURE")
+        rows = [(*row, *_summarize_replication(each.replication)) for row, each in zip(rows, statuses, strict=True)]
+    if any(each.definition.is_public for each in statuses):
+        header += ("PUBLIC PORT",)
+        ports = (str(each.definition.port) if each.definition.is_public else "-" for each in statuses)
+        rows = [(*row, port) for row, port in zip(rows, ports, strict=True)]
+    return header, rows
 
 
 def merge_warnings(statuses: Sequence[DatabaseStatus]) -> Iterator[str]:

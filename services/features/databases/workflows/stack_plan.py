@@ -83,9 +83,11 @@ class _Step(NamedTuple):
         if self.old is None:
             why = f"{new.engine}:{new.instance.major_version}, empty" + (", without backups" if new.is_preview else "")
             why += ", highly available" if new.is_highly_available else ""
+            why += ", public" if new.is_public else ""
             return ObjectDeployStep(verb="create", noun=NOUN, name=new.name, why=why)
+        public = [f"port {new.port} stays public"] if new.is_public and self.old.is_public else []
         verb = "update" if self.changes else "leave"
-        return ObjectDeployStep(verb=verb, noun=NOUN, name=new.name, why="; ".join(self.changes))
+        return ObjectDeployStep(verb=verb, noun=NOUN, name=new.name, why="; ".join((*self.changes, *public)))
 
 
 async def plan_deployment(context: Context, file: StackFile, stack: StackState) -> ProviderPlan:

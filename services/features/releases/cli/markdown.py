@@ -22,6 +22,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
     TaskImpact,
     describe_scaling_effects,
     describe_task_impact,
+    format_access,
     format_field_difference,
     format_plan,
     manual_change_lines,
@@ -65,7 +66,8 @@ def format_plan_as_markdown(plan: DeploymentPlan) -> str:
 
 
 def _summary_lines(plan: DeploymentPlan) -> Iterator[str]:
-    """Yield a summary of the effect on each service, followed by warnings."""
+    """Yield a summary of the effect on each service, and warnings. Access is first, so the size limit can't hide it."""
+    yield from format_access(plan, only_new=True)
     for step in plan.steps:
         if step.verb is not PlanAction.LEAVE:
             yield f"{SIGNS[step.verb].replace('~', '!')} {step.name} {_VERB_DESCRIPTIONS[step.verb]}{_format_step_effect(plan, step)}"

@@ -35,6 +35,7 @@ from swarmbus.features.releases.workflows.deploying.task_data_part import (
     warn_about_task_data,
 )
 from swarmbus.features.releases.workflows.planning import apply
+from swarmbus.features.releases.workflows.planning.access import hash_inputs
 from swarmbus.features.releases.workflows.planning.build import (
     Programs,
     build_and_push,
@@ -47,11 +48,11 @@ from swarmbus.features.releases.workflows.planning.order import find_release_job
 from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     ServiceStep,
+    format_access,
     format_short_difference,
     manual_change_lines,
 )
 from swarmbus.features.releases.workflows.planning.planner import prepare_deployment
-from swarmbus.features.releases.workflows.planning.volume_trust import check_volume_trust
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
@@ -168,6 +169,8 @@ class Deployment:
             )
             if app is not None:
                 await self._print_summary(file, app, plan, programs)
+            for line in format_access(plan, only_new=True):
+                note(line)
             services = await build_and_push(context, file.builds, file.services, programs, self.observer.build_log)
         file = replace(file, services=services)
         if file.builds or app is not None:
@@ -194,6 +197,7 @@ class Deployment:
             rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
+            input_digests=tuple(hash_inputs(file)),
             runtimes=self._report_runtimes(file, programs, is_app=app is not None),
             notices=tuple(map(hash_notice, app.describe(programs))) if app else (),
             commit=app.commit if app else "",
@@ -259,20 +263,17 @@ class Deployment:
 
     async def _check_preconditions(self, file: StackFile) -> None:
         await self.check_is_current(file.name)
-        await check_volume_trust(self.context, file, is_confirmed=self.options.drops_settings)
         for part in load_parts(TaskDataPart):
             await part.check_deployment(self.context, file, may_drop=self.options.drops_settings)
 
     async def _protect_data(
         self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]
     ) -> list[UnsavedFiles]:
-        """Check the volumes again, and save the data that the plan deletes. Return all data of the tasks.
+        """Save the data that the plan deletes. Return all data of the tasks.
 
         This follows the build, during which a task can be replaced or create its database.
         """
         context, is_confirmed = self.context, self.options.drops_settings
-        if warning := await check_volume_trust(context, file, is_confirmed=is_confirmed):
-            context.output.print_to_stderr(f"warning: {warning}")
         return await save_replaced_data(context, file, plan, services, may_drop=is_confirmed)
 
     async def release(self, plan: ReleasePlan, *, release_job: str = "") -> bool:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import cast
 
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.workflows.planning.access import with_access
 from swarmbus.features.releases.workflows.planning.order import (
     move_steps_early,
 )
@@ -20,6 +21,7 @@ from swarmbus.kit import errors
 from swarmbus.kit.messages.deployments import (
     CHECKED_OBJECTS_MAX,
     CheckDeploymentRequest,
+    ExposedVolume,
     PayloadAction,
     PlannedConfig,
     PlannedSecret,
@@ -27,9 +29,12 @@ from swarmbus.kit.messages.deployments import (
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
 from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
+from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.kit.model.validation.planned_writes import name_rejected_object
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.spec.stack.file import StackFile
@@ -38,12 +43,14 @@ from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig, build_confi
 
 
 async def admit_plan(
-    client: Client, plan: DeploymentPlan, file: StackFile, expiry: PlannedConfig | None
+    client: Client, plan: DeploymentPlan, file: StackFile, expiry: PlannedConfig | None, *, is_confirmed: bool = False
 ) -> DeploymentPlan:
     """Return the plan in an order that exceeds no quota, or raise the error that would reject one of its writes.
 
-    ``expiry`` is the write of the config that records when the stack expires, if the stack has a TTL.
+    ``expiry`` is the write of the config that records when the stack expires, if the stack has a TTL. With
+    ``is_confirmed``, an operator's volume in an admin-only service is only a warning. The result lists its access.
     """
+    plan = await with_access(client, plan, file)
     plan = await _fit_to_quotas(client, plan, file, creates_expiry=expiry is not None and expiry.action == "create")
     request = _build_check_request(plan, file, expiry)
     backups = [each.name for each in plan.backups if each.verb != PlanAction.LEAVE]
@@ -58,8 +65,38 @@ async def admit_plan(
             f"x-backup would create or change {', '.join(backups)}: {user.name} is an operator; remove x-backup "
             "from the file, and ask an admin to run `swarmctl volume backup`"
         )
-    await client.services.check_deployment(request)
-    return plan
+    exposed = (await client.services.check_deployment(request)).exposed_volumes
+    checked = set() if exposed is None else {each.name for each in request.services}
+    if user.role is UserRole.ADMIN and (unchecked := tuple(_list_unchecked_volumes(plan, checked))):
+        operators = (each for each in await client.users.list() if each.role is UserRole.OPERATOR)
+        if any(not each.stacks or matches_any_stack(plan.stack, each.stacks) for each in operators):
+            exposed = (*(exposed or ()), *unchecked)
+    warnings = _check_exposed_volumes(exposed or (), is_confirmed=is_confirmed)
+    return replace(plan, remarks=tuple(dict.fromkeys((*plan.remarks, *warnings))))
+
+
+def _list_unchecked_volumes(plan: DeploymentPlan, checked: set[str]) -> Iterator[ExposedVolume]:
+    """Yield the volumes of the services that become admin-only, if the leader is too old or the plan too large."""
+    for step in plan.steps:
+        if step.name not in checked and step.spec and (privilege := HOST_ACCESS_ONLY.describe(step.spec)):
+            before = list_volume_sources(step.old.task) if step.old else []
+            for name in list_volume_sources(step.spec.task):
+                if not (step.old and name in before and HOST_ACCESS_ONLY.describe(step.old)):
+                    yield ExposedVolume(name=name, service=step.name, privilege=privilege, is_known=name in before)
+
+
+def _check_exposed_volumes(volumes: Iterable[ExposedVolume], *, is_confirmed: bool) -> list[str]:
+    """Return a warning for each volume. Raises FailedPrecondition if one needs a confirmation."""
+    warnings = {
+        f"{x.service} {x.privilege}, and would mount volume {x.name}, which an operator could have changed": x.is_known
+        for x in volumes
+    }
+    if any(warnings.values()) and not is_confirmed:
+        error = errors.FailedPrecondition("; ".join(warnings))
+        error.add_note("a file or a symbolic link on that volume could run code with the service's privileges")
+        error.add_note("if you trust the volume's files, confirm that with --drop-settings")
+        raise error
+    return list(warnings)
 
 
 def _list_changed_services(plan: DeploymentPlan, file: StackFile) -> tuple[PlannedService, ...]:

@@ -119,6 +119,17 @@ class TaskImpact(Value, frozen=True, kw_only=True):
         return other is not None and replace(self, places=other.places) == other
 
 
+class Access(Value, frozen=True, kw_only=True):
+    """One thing outside a stack that the stack uses or exposes."""
+
+    kind: str
+    """``host access``, ``public port``, ``outside file``, ``shell variable``, or ``external`` and an object type."""
+    name: str
+    services: tuple[str, ...] = ()
+    """The services that have this access. Empty for a file or a variable."""
+    is_new: bool = True
+
+
 class DeploymentPlan(Value, frozen=True, kw_only=True):
     """The steps of a deployment, in execution order."""
 
@@ -149,6 +160,7 @@ class DeploymentPlan(Value, frozen=True, kw_only=True):
     by_hand: tuple[ManualChange, ...] = ()
     versions: dict[str, int] = {}
     """The version numbers of existing secrets and configs, by ID."""
+    access: tuple[Access, ...] = ()
 
     @property
     def default_network_warning(self) -> str:
@@ -358,6 +370,7 @@ def format_plan(plan: DeploymentPlan, format_difference: DifferenceFormatter = f
     for name in sorted(effects.keys() - own):
         lines += [f"! service {name} is outside this stack but is affected", *_format_task_impact(effects[name], None)]
     lines += _format_resource_steps(plan.backups)
+    lines += format_access(plan)
     lines += [*manual_change_lines(plan, format_difference), *(f"! {each}" for each in plan.warnings)]
     verbs = Counter("update" if each.verb == "rotate" else each.verb for each in plan.object_steps)
     verbs.update(step.verb.value for step in plan.steps)
@@ -365,6 +378,17 @@ def format_plan(plan: DeploymentPlan, format_difference: DifferenceFormatter = f
         f"{verbs[verb]} to {verb.value}" for verb in (PlanAction.CREATE, PlanAction.UPDATE, PlanAction.REMOVE)
     )
     return [*lines, "nothing to do: the stack matches the file" if plan.has_no_changes else counts]
+
+
+def format_access(plan: DeploymentPlan, *, only_new: bool = False) -> list[str]:
+    """Return one line for each kind of access and its services. A plan that changes nothing has only new access."""
+    groups: dict[str, list[str]] = {}
+    for each in plan.access:
+        if each.is_new or not (only_new or plan.has_no_changes):
+            users = f" of {', '.join(each.services)}" if each.services else ""
+            name = each.name if each.name.isprintable() else repr(each.name)
+            groups.setdefault(f"{'! new' if each.is_new else '='} {each.kind}{users}", []).append(name)
+    return [f"{title}: {', '.join(names)}" for title, names in groups.items()]
 
 
 def describe_scaling_effects(step: ServiceStep) -> Iterator[str]:

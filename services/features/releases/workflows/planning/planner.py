@@ -262,7 +262,8 @@ class DeploymentPlanner:
             notices=(*file.remarks, *notices, *warnings, *leftovers, *_describe_overridden_sizes(plan, file)),
             swarm_differences=tuple(find_file_differences(file)) if is_first else (),
         )
-        return await admit_plan(client, plan, file, self._plan_expiry_write(file.name))
+        expiry = self._plan_expiry_write(file.name)
+        return await admit_plan(client, plan, file, expiry, is_confirmed=self._options.drops_settings)
 
     async def _list_running_services(self, file: StackFile) -> set[str]:
         """Return the names of the services that have a running task, if that matters for the order of the steps."""

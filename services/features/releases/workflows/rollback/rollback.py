@@ -24,7 +24,7 @@ from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.features.releases.workflows.planning.handovers import fetch_volume_notices
 from swarmbus.features.releases.workflows.planning.order import hand_over_first, takes_over
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, format_access, plan_services
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.features.releases.workflows.planning.recovered_settings import keep_recovered_settings
 from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
@@ -104,8 +104,14 @@ async def roll_back_stack(
         for line in _describe_restore(found, steps):
             context.output.print_to_stderr(line)
     plan = await admit_plan(
-        context.client, DeploymentPlan(stack=stack, steps=steps), StackFile(name=stack, services=()), None
+        context.client,
+        DeploymentPlan(stack=stack, steps=steps),
+        StackFile(name=stack, services=()),
+        None,
+        is_confirmed=deployment.options.drops_settings,
     )
+    for line in () if is_dry_run else (*format_access(plan, only_new=True), *(f"warning: {x}" for x in plan.remarks)):
+        context.output.print_to_stderr(line)
     await _report_side_effects(context, plan, search)
     built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
     release = replace(release, steps=to_release_steps(plan.steps))

@@ -25,7 +25,7 @@ from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.file_reader import NO_FILES, FileReader
 from swarmbus.spec.stack.interpolation import UnsetVariables, Variables
-from swarmbus.spec.stack.local_files import LOCAL_FILES
+from swarmbus.spec.stack.local_files import LOCAL_FILES, RecordingFileReader
 from swarmbus.spec.stack.variables import read_env_file
 from swarmbus.spec.text_files import make_unreadable_file_problem
 
@@ -113,8 +113,11 @@ async def open_stack_variables(
     Then warn about the variables that the stack file lacked, which can also explain an error.
     """
     unset: UnsetVariables | None = {} if options.allows_unset_variables else None
-    given = await asyncio.to_thread(_read_stack_variables, options, unset)
+    shell = Variables(options.environment)
+    found = await asyncio.to_thread(_read_env_files, options, shell, unset)
+    given = {**found, **options.environment}  # As in Compose, the environment overrides the env files.
     variables = Variables(given)
+    variables.lookups.update(each for each in shell.lookups if each[0] in options.environment)
     try:
         yield variables, unset
     finally:
@@ -138,14 +141,18 @@ def _list_ignored_variables(path: Path, given: Mapping[str, str], used: Variable
     return sorted({name for name, value in lookups if ignored.get(name, value) != value})
 
 
-def _read_stack_variables(options: DeployOptions, unset: UnsetVariables | None) -> Mapping[str, str]:
-    """Return the variables for stack files. As in Compose, the environment overrides the env files."""
+def _read_env_files(options: DeployOptions, shell: Variables, unset: UnsetVariables | None) -> Mapping[str, str]:
     reading, reader = ErrorCollector(), _select_file_reader()
     found: dict[str, str] = {}
     for path in options.env_files:
-        found |= read_env_file(reader, path, "--env-file", options.environment, reading, unset=unset, earlier=found)
+        found |= read_env_file(reader, path, "--env-file", shell, reading, unset=unset, earlier=found)
     reading.raise_if_errors()
-    return {**found, **options.environment}
+    return found
+
+
+def _list_outside_paths(reader: RecordingFileReader, file: StackFile, source: Path) -> tuple[str, ...]:
+    built = [Path(path) for each in file.builds.values() for path in each.list_input_paths()]
+    return reader.list_outside_paths(source.parent, [*built, source] if reader.is_file(source) else built)
 
 
 async def load_stack(
@@ -157,7 +164,7 @@ async def load_stack(
         check_stack_name(options.name.rstrip("-_"), "stack name")
     if options.environment or options.with_registry_auth:
         _reject_for_user("environment variables or registry logins")
-    reader = _select_file_reader()
+    reader = NO_FILES if _select_file_reader() is NO_FILES else RecordingFileReader()
     async with open_stack_variables(context, options, sources[0][0]) as (environment, unset):
         file = await asyncio.to_thread(
             parse_stack_files,
@@ -169,6 +176,10 @@ async def load_stack(
             default_name=default_name,
             unset=unset,
         )
+    if isinstance(reader, RecordingFileReader):
+        outside = await asyncio.to_thread(_list_outside_paths, reader, file, Path(sources[0][0]))
+        names = {name for name, _ in environment.lookups if name in options.environment}
+        file = replace(file, outside_paths=outside, shell_variables=tuple(sorted(names)))
     for warning in file.warnings:
         context.output.print_to_stderr(f"warning: {warning}")
     return replace(file, sources=tuple((Path(name).name, text) for name, text in sources))
