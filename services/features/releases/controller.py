@@ -20,6 +20,7 @@ from swarmbus.features.releases import messages
 from swarmbus.features.releases.core import control as rules
 from swarmbus.features.releases.core.rollout.failures import encode_error
 from swarmbus.features.releases.core.rollout.precedent import find_precedent
+from swarmbus.features.releases.core.stored_holds import save_status
 from swarmbus.features.releases.messages import ReleaseEvent
 from swarmbus.features.releases.records import (
     ReleaseState,
@@ -176,7 +177,7 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
         self._log.info("release ended", stack=release.stack, number=release.number, state=status.state.value)
 
     async def _save(self, release_id: ResourceId, status: ReleaseStatus) -> None:
-        await self._commit(lambda: rules.update_status(self._state, release_id, status, self._requests.now()))
+        await self._commit(lambda: save_status(self._state, release_id, status, self._requests.now()))
 
 
 def _start_runner(dependencies: ControllerDependencies) -> ReleaseRunner:

@@ -35,6 +35,7 @@ from swarmbus.kit.model.status.legacy_text import parse_actor_user
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 
 RELEASE_KIND_SPEC: Final = ExtensionSpec(
     annotations=Annotations(name=RELEASE_KIND), description="releases of stacks; see `swarmctl stack history`"
@@ -247,6 +248,8 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     settings: tuple[SettingsReport, ...] = ()
     never_worked: tuple[str, ...] = ()
     """The processes in ``was_down`` that failed in every earlier release, and so have no version to roll back to."""
+    holds: tuple[TrafficHold, ...] = ()
+    """The services whose new tasks get no traffic until they pass the release's check."""
 
 
 class ReleaseChange(Value, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from swarmbus.dispatcher.core.permissions.protection import list_operator_scopes
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES
 from swarmbus.features.releases.core.control import stop_restored_release
 from swarmbus.features.releases.core.history import ReleaseHistory
+from swarmbus.features.releases.core.stored_holds import read_holds
 from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
 from swarmbus.features.releases.records import (
     RELEASE_STACK_LABEL,
@@ -85,5 +86,6 @@ PART = RulesPart(
     is_only_own_change=is_only_verify_change,
     replaces_broken_version=_replaces_broken_version,
     may_restore_operator_spec=_may_restore_operator_spec,
+    list_traffic_holds=read_holds,
     stack_history=ReleaseHistory(),
 )

@@ -17,6 +17,7 @@ from swarmbus.kit.model.objects import Config, Object, Resource, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.task_declarations import SystemTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 from swarmbus.kit.state.view import StoreView
 
 
@@ -68,6 +69,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether a service's previous version never worked, so that a failing update continues."""
     may_restore_operator_spec: Callable[[StoreView, Service], bool] = lambda view, service: False
     """Returns whether a service is about to be written by a rollback, with a spec that may be an operator's."""
+    list_traffic_holds: Callable[[Resource], Iterable[TrafficHold]] | None = None
+    """Returns the holds of a resource that records a deployment in progress."""
     stack_history: StackHistory | None = None
     """The record of the deployments of stacks. At most one feature has it."""
 

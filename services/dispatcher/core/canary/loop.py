@@ -26,13 +26,14 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks.held_tasks import list_changed_holds
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     NewId,
 )
 from swarmbus.dispatcher.core.versions import canary_transitions as transitions
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Node, Object, Service, Task
+from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
@@ -66,7 +67,7 @@ HEALTH_CHECK_HINT = "; if its tasks need time before they accept requests, add a
 
 class CanaryLoop:
     name = "canary"
-    tables = frozenset({Table.SERVICE, Table.TASK, Table.NODE})
+    tables = frozenset({Table.SERVICE, Table.TASK, Table.NODE, Table.RESOURCE})
 
     def __init__(self, new_id: NewId) -> None:
         self._new_id = new_id
@@ -99,6 +100,8 @@ class CanaryLoop:
                     if (observation := self._releases[service_id]) is not None:
                         observation.discard_evidence()
             return [key for service_id in self._releases for key in self._mark_slots_stale(service_id)]
+        if isinstance(obj, Resource):
+            return [key for service_id in list_changed_holds(event) for key in self._mark_slots_stale(service_id)]
         assert isinstance(obj, Service)
         canary, old = get_canary_status(obj), event.old
         if canary is not None:

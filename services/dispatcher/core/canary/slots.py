@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     can_node_keep_tasks,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
+from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
     NewId,
@@ -77,6 +78,7 @@ class CanarySlotPlanner:
         self._stable = with_stable_spec(service)
         self._versions = find_canary_versions(service, view.get_spec_versions(service.id))
         self._matcher = TaskSpecMatcher(view, service)
+        self._held = HeldTasks(view, service)
         needed = count_canary_tasks(service.spec.update.canary, canary.step, get_desired_replicas(service))
         self._result = CanarySlots(needed=needed)
         self._occupied = 0
@@ -168,7 +170,7 @@ class CanarySlotPlanner:
         return exited_on_its_own(task) and not is_fault_of_node and self._is_on_available_node(task)
 
     def _can_receive_traffic(self, task: Task) -> bool:
-        return task.status.state is TaskState.RUNNING and self._is_on_available_node(task)
+        return task.status.state is TaskState.RUNNING and task not in self._held and self._is_on_available_node(task)
 
     def _is_on_available_node(self, task: Task) -> bool:
         if task.node_id is None:

@@ -46,6 +46,7 @@ from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks.dependencies import list_unmet_dependencies
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_task_location
+from swarmbus.dispatcher.core.tasks.held_tasks import list_changed_holds
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     STAGED,
     NewId,
@@ -71,7 +72,7 @@ from swarmbus.dispatcher.core.versions.secret_rotation import (
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, roll_back_service, with_current_data
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus
+from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task, UpdateStatus
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.rollback_data import describe_data_change
 from swarmbus.kit.model.specs import Mount
@@ -97,7 +98,7 @@ STARTED_SLOTS_MAX = 250
 
 class RollingUpdateLoop:
     name = "update"
-    tables = frozenset({Table.SERVICE, Table.TASK, Table.NODE})
+    tables = frozenset({Table.SERVICE, Table.TASK, Table.NODE, Table.RESOURCE})
 
     def __init__(self, new_id: NewId, scheduler: Scheduler) -> None:
         self._new_id = new_id
@@ -119,6 +120,11 @@ class RollingUpdateLoop:
             return [
                 task.service_id for task in tasks if self._mark_slot_stale(task) or _may_have_been_skipped(view, task)
             ]
+        if isinstance(obj, Resource):
+            changed = list_changed_holds(event)
+            for progress in filter(None, map(self._running.get, changed)):
+                progress.reload_holds()
+            return changed
         assert isinstance(obj, Service)
         if event.new is not None and is_update_in_progress(obj):
             self._running.setdefault(obj.id)

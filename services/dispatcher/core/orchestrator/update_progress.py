@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
@@ -62,7 +63,7 @@ class SlotProgress(Struct, frozen=True, kw_only=True):
     is_half_done: bool = False
     """Whether the slot still has old tasks alongside a new task that is starting."""
     is_in_progress: bool = False
-    """Whether the slot's new task exists but isn't RUNNING yet."""
+    """Whether the slot's new task exists but isn't RUNNING yet, or is held (see ``held_tasks.py``)."""
     is_retried: bool = False
     """Whether the slot is being retried after its first new task failed. Such a slot doesn't block other slots."""
     is_unplaced: bool = False
@@ -92,6 +93,7 @@ class Progress:
         self._view = view
         self._service = service
         self._spec_match = TaskSpecMatcher(view, service)
+        self._held = HeldTasks(view, service)
         self._slots: dict[SlotKey, SlotProgress] = {}
         self._stale: dict[SlotKey, None] = dict.fromkeys(sorted(view.get_tasks_by_slot(service.id), key=_slot_sort_key))
         self._todo: list[_SortKey] = []
@@ -124,6 +126,12 @@ class Progress:
 
     def mark_slot_stale(self, slot: SlotKey) -> None:
         self._stale[slot] = None
+
+    def reload_holds(self) -> None:
+        before, self._held = self._held, HeldTasks(self._view, self._service)
+        for slot, tasks in self._view.get_tasks_by_slot(self._service.id).items():
+            if any((task in before) != (task in self._held) for task in tasks.values()):
+                self.mark_slot_stale(slot)
 
     def refresh(self, now: float) -> Slices[None]:
         """Recompute the slots that changed, and drop expired delays."""
@@ -307,13 +315,16 @@ class Progress:
         ended = [task for task in tried if task.status.state.terminal]
         if best.desired_state is TaskState.READY and self._waits_for_next_run(best, tasks):
             return replace(seen, finish=_get_task_ids(old))
-        if best.status.state < TaskState.RUNNING or (old and best.status.state.terminal):
+        is_held = best.status.state is TaskState.RUNNING and best in self._held
+        if is_held or best.status.state < TaskState.RUNNING or (old and best.status.state.terminal):
             # A task that was prepared after others were rejected has taken the slot from a working task, so the next
             # slots wait for it.
             has_crashed = any(has_run(task) and exited_on_its_own(task) for task in ended)
             has_switched = not old and best.status.state >= TaskState.READY and not has_crashed
             is_retried = bool(ended) and not has_switched
-            return _in_progress_state(seen, best, old, is_from_this_update=best in update_tasks, is_retried=is_retried)
+            return _in_progress_state(
+                seen, best, old, self._held, is_from_this_update=best in update_tasks, is_retried=is_retried
+            )
         if best not in update_tasks:
             return replace(seen, finish=_get_task_ids(old))
         done = _clamp_timestamp(best.status.applied_at or now, now)
@@ -392,13 +403,13 @@ def _update_identity_key(service: Service) -> tuple[object, ...]:
 
 
 def _in_progress_state(
-    seen: SlotProgress, best: Task, old: list[Task], *, is_from_this_update: bool, is_retried: bool
+    seen: SlotProgress, best: Task, old: list[Task], held: HeldTasks, *, is_from_this_update: bool, is_retried: bool
 ) -> SlotProgress:
     """Return the state of a slot whose new task isn't running yet.
 
     The task can be from an earlier update if the service was changed again in the meantime.
     """
-    superseded = _find_superseded_tasks(old, best)
+    superseded = _find_superseded_tasks(old, best, held)
     seen = replace(
         seen, is_in_progress=True, is_half_done=bool(old), is_retried=is_retried, finish=_get_task_ids(superseded)
     )
@@ -434,7 +445,7 @@ def _clamp_timestamp(at: float, now: float) -> float:
     return now if is_in_future(at, now) else at
 
 
-def _find_superseded_tasks(old: list[Task], new: Task) -> list[Task]:
+def _find_superseded_tasks(old: list[Task], new: Task, held: HeldTasks) -> list[Task]:
     """Return the old tasks in a slot that can stop before the new one runs: all except the newest running task.
 
     Without this, each update in a rapid series would leave a task running. On a cluster with little spare capacity,
@@ -442,7 +453,7 @@ def _find_superseded_tasks(old: list[Task], new: Task) -> list[Task]:
     of an old task is retained too.
     """
     running = [task for task in old if task.status.state is TaskState.RUNNING]
-    newest_running = max(reversed(running), key=lambda task: task.spec_version, default=None)
+    newest_running = max(reversed(running), key=lambda task: (task not in held, task.spec_version), default=None)
     restarts = [
         task
         for task in old

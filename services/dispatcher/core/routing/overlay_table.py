@@ -8,7 +8,7 @@ Invariants:
 
 - A task is in the table as soon as it is assigned to a node, so that other nodes have a route to it before it starts.
 - A task is listed as a backend of its service while it is running and isn't being stopped. If the service has a
-  published port, its canary tasks aren't listed until they are promoted.
+  published port, its canary tasks aren't listed until they are promoted, nor are its held tasks (``held_tasks.py``).
 - A service that routes to its lease holder lists only that task, whatever its state (see ``single_backends.py``).
 """
 
@@ -23,6 +23,7 @@ from swarmbus.dispatcher.core.routing.canary_traffic import find_canary_tasks, h
 from swarmbus.dispatcher.core.routing.forwarded_ports import get_task_forwarded_ports, overlay_namespace_address
 from swarmbus.dispatcher.core.routing.single_backends import list_single_backend
 from swarmbus.dispatcher.core.routing.slot_dns_names import SlotDnsNames, is_task_on_live_node
+from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks, list_changed_holds
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.overlay import (
     OverlayNetwork,
@@ -82,7 +83,7 @@ class OverlayTableBuilder:
         self._tasks: dict[TaskId, None] = {}
         self._services: dict[ServiceId, None] = {}
         self._published: dict[ServiceId, None] = {}
-        """Services whose published ports or canary version changed, which changes their tasks' rows."""
+        """Services whose published ports, canary version, or hold changed, which changes their tasks' rows."""
         self._members: dict[NodeId, None] = {}
         """The nodes whose rows may have changed since the last refresh.
 
@@ -123,6 +124,10 @@ class OverlayTableBuilder:
             self._members |= dict.fromkeys(self._tunnel_endpoints)
         elif (leased := get_leased_service_id(obj)) is not None and self._is_routed_to_holder(leased):
             self._services[leased] = None
+        else:
+            held = dict.fromkeys(each for each in list_changed_holds(event) if each in self._of_service)
+            self._services |= held
+            self._published |= held
 
     def _is_routed_to_holder(self, service_id: ServiceId) -> bool:
         rows = (self._entries[key].row for key in self._of_service.get(service_id, ()))
@@ -361,6 +366,7 @@ def _build_service_entries(view: StoreView, service: Service) -> Iterable[_Servi
     if is_routed_to_holder(service.spec):
         tasks = list_single_backend(view, service, slot=0)
     elif has_gateway_port(service):
+        tasks = HeldTasks(view, service).select_routable(tasks)
         canary = find_canary_tasks(view, service, tasks)
         tasks = [task for task in tasks if task.id not in canary.current and task.id not in canary.withdrawn]
     for network_id, config in attachment_configs.items():

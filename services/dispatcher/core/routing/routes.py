@@ -4,7 +4,8 @@ A backend is a RUNNING task that reported the port. A backend is marked as drain
 also marked as draining if its node is stopping or restarting, as long as other backends are available. The route of
 a service that is scaled to zero stays in the table without backends, so that gateways can hold its clients.
 
-A port for one slot or for the lease holder follows the rules in ``single_backends.py`` instead.
+A port for one slot or for the lease holder follows the rules in ``single_backends.py`` instead. A task that a
+deployment holds is omitted (see ``held_tasks.py``).
 
 Invariants:
 
@@ -42,6 +43,7 @@ from swarmbus.dispatcher.core.routing.route_policies import (
     with_task_socket,
 )
 from swarmbus.dispatcher.core.routing.single_backends import has_process, list_single_backend
+from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks, list_changed_holds
 from swarmbus.kit.messages.routes import FAKE_CONTAINER_PREFIX, Backend, MoreBackends, PortProblem, Route, RouteTable
 from swarmbus.kit.model import objects
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
@@ -147,6 +149,8 @@ class RouteTableBuilder:
             self._stale |= dict.fromkeys(self._omitted)  # They may fit with a smaller version.
         elif RESERVATIONS.get_key(obj):
             self._are_reservations_stale = True
+        elif isinstance(obj, objects.Resource):
+            self._stale |= dict.fromkeys(list_changed_holds(event))
         elif isinstance(obj, objects.Cluster):
             self._is_cluster_stale = self.is_urgent = True
             if self._ingress_config != _cluster_ingress_config(view):
@@ -358,7 +362,7 @@ class RouteTableBuilder:
             return
         ports = [with_task_socket(service, port) for port in ports]
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
-        tasks.sort(key=lambda task: (task.slot, task.id))
+        tasks = sorted(HeldTasks(view, service).select_routable(tasks), key=lambda task: (task.slot, task.id))
         canary_tasks = find_canary_tasks(view, service, tasks)
         autoscale, canary = get_active_autoscale(service.spec), get_canary_status(service)
         # Traefik keeps its configuration while no gateway serves discovery, as during a leader change.

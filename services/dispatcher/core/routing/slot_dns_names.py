@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmbus.dispatcher.core.routing.canary_traffic import is_hidden_canary_task
+from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
@@ -69,4 +70,6 @@ def get_slot_task_priority(view: StoreView, task: Task) -> tuple[bool, bool, boo
     has_started = task.status.state >= TaskState.STARTING
     wanted = is_task_active(task)
     is_serving = wanted and task.status.state is TaskState.RUNNING
+    if is_serving and (service := view.services.get(task.service_id)) is not None:
+        is_serving = task not in HeldTasks(view, service)
     return not is_hidden_canary_task(view, task), is_serving, has_started, wanted, task.meta.created_at, task.id

@@ -27,7 +27,10 @@ def plan_baseline_probes(plan: ReleasePlan, snapshot: Snapshot) -> Iterator[Prob
     for step in (each for each in plan.steps if each.name in snapshot.services):
         service = snapshot.services[step.name]
         tasks = (each for each in snapshot.tasks.get(step.name, ()) if each.node_id in ready)
-        task = next((each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING), None)
+        running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+        task = min(
+            running, key=lambda each: each.meta.created_at, default=None
+        )  # Another release may hold a newer one.
         if task is not None and service.spec.endpoint.ports:
             addresses = list(list_published_addresses(service, list(nodes.values()), plan.public_hosts))
             for address, path in list_checked_ports(addresses, step.spec or service.spec, plan):
@@ -78,6 +81,14 @@ def list_previous_results(plan: ReleasePlan, status: ReleaseStatus, name: str) -
     owners = {name, *(step.name for step in plan.steps if step.spec is None)}
     found = sorted((each for each in status.responded if each[0] in owners), key=lambda each: each[0] == name)
     return {port: Reach(reach) for _, port, reach in found}
+
+
+def has_worked(status: ReleaseStatus, name: str) -> bool:
+    """Return whether one of a service's ports served its clients before the release."""
+    reaches = {reach for service, _, reach in status.responded if service == name}
+    is_broken = name in (status.already_failing or ()) and name not in (*status.had_rejected_host, *status.was_down)
+    # With several results, the error may belong to another port.
+    return bool(reaches & {Reach.CONNECTED, Reach.RESPONDED}) and not (is_broken and len(reaches) == 1)
 
 
 def uses_rotated_object(plan: ReleasePlan, service: Service) -> bool:

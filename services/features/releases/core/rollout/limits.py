@@ -20,6 +20,10 @@ WATCH_S: Final = 15.0
 """How long tasks must run before their release succeeds, unless the user sets another time."""
 DEADLINE_S: Final = RECOVERY_S
 """How long a service has to pass a check, or to recover from a crash, unless the user sets another time."""
+ERRORS_S: Final = 5.0
+"""How long a port that worked before can return an error such as 500."""
+HELD_ERRORS_S: Final = 10.0
+"""The same limit while the previous version gets all the traffic."""
 STALL_S: Final = 600.0
 """How long a service can make no progress, beyond the delays in its own spec. Kubernetes has the same default."""
 LONG_WORK_S: Final = 3600.0
@@ -48,6 +52,11 @@ def get_watch_period(spec: ServiceSpec, plan: ReleasePlan) -> float:
 def get_deadline(spec: ServiceSpec, plan: ReleasePlan) -> float:
     """Return the seconds that a service has to pass a check, or to recover from a crash."""
     return get_verify_settings(spec).timeout_s or (DEADLINE_S if plan.timeout_s is None else plan.timeout_s)
+
+
+def get_error_limit(spec: ServiceSpec, plan: ReleasePlan, *, is_held: bool) -> float:
+    """Return the seconds of server errors that fail a service. ``--timeout`` doesn't prolong errors that visitors get."""
+    return get_verify_settings(spec).timeout_s or ((plan.timeout_s or HELD_ERRORS_S) if is_held else ERRORS_S)
 
 
 def get_recovery_deadline(spec: ServiceSpec, plan: ReleasePlan) -> float:

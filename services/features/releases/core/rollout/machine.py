@@ -20,7 +20,7 @@ from typing import Any, Final, assert_never
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout import events, ownership, phases, rollback
+from swarmbus.features.releases.core.rollout import events, holds, ownership, phases, rollback
 from swarmbus.features.releases.core.rollout.baseline import (
     plan_baseline_probes,
     with_baseline,
@@ -114,6 +114,7 @@ class ReleaseMachine:
                     now, is_changed=(event.services, event.tasks) != (self._snapshot.services, self._snapshot.tasks)
                 )
                 self._snapshot = event
+                self.stack.record_results(now, event)
             case events.Written(service=service):
                 if isinstance(request, events.Apply):
                     self._on_applied(request.step, service)
@@ -210,6 +211,13 @@ class ReleaseMachine:
             self._saved = self._status
             self._out.append(events.Save(self._status))
 
+    def _save_holds(self, undone: Sequence[str] | None = None) -> None:
+        current = tuple(holds.update_holds(self._status.holds, self.stack.services.values(), undone))
+        if undone is not None:  # The write that ends the release or starts its rollback follows.
+            self._status = replace(self._status, holds=current)
+        elif current != self._status.holds:
+            self._save(holds=current)
+
     def _end(self, state: ReleaseState, **changes: Any) -> phases.Ended:
         self._out.append(events.SetInterruptText(""))
         self._save(state=state, **changes)
@@ -226,7 +234,7 @@ class ReleaseMachine:
             for each in services
             if isinstance(each.state, Starting | Verifying) and each.state.wants_diagnosis
         )
-        has_nodes = any(each.is_open and not each.is_converging for each in services)
+        has_nodes = any(each.is_open and (each.task_checks or not each.is_converging) for each in services)
         last = self._snapshot
         is_new = not (names <= last.tasks.keys() and diagnosed <= last.diagnoses.keys()) or (
             has_nodes and last.nodes is None
@@ -292,6 +300,7 @@ class ReleaseMachine:
             self._save()
             if fresh is not None and stack.is_observed(needed, fresh):
                 stack.judge_prerequisites(now, fresh, step, _list_changing(steps))
+                self._save_holds()
                 return phases.Applying()
             return self._observe(now, needed)
         if step.spec is None and self._status.applied and not isinstance(self._request, Observe):
@@ -304,7 +313,10 @@ class ReleaseMachine:
         self._out.append(events.SetInterruptText(_format_interrupted_message(steps)))
         self._report_step(step)
         is_restored = self._plan.is_rollback and step.spec != step.old
-        return events.Apply(step, self._snapshot.services.get(step.name), skips_canary=is_restored)
+        current = self._snapshot.services.get(step.name)
+        if current is not None and (hold := holds.plan_hold(self._plan, self._status, step, current)):
+            self._save(holds=(*self._status.holds, hold))
+        return events.Apply(step, current, skips_canary=is_restored)
 
     def _report_step(self, step: ReleaseStep) -> None:
         if not self._plan.is_app or (step.spec is None and not self._plan.quiet):
@@ -329,6 +341,7 @@ class ReleaseMachine:
         stack.check_ownership(fresh)
         if self._verifies:
             stack.judge_all(now, fresh)
+            self._save_holds()
             if stack.is_settled and not self._status.watched_at:
                 self._out.append(events.SetInterruptText("interrupted: the services were deployed, but not verified"))
                 self._save(watched_at=fresh.at)
@@ -398,6 +411,7 @@ class ReleaseMachine:
             is_rejected=bool(self._stopped) and self._status.applied < len(plan.steps),
         )
         undone = rollback.select_undone(release, facts, self._out)
+        self._save_holds(undone or ())
         awaiting = tuple(name for name in stack.list_awaiting_promotion() if name not in (undone or ()))
         if undone is None:
             return self._end(ReleaseState.FAILED, errors=self._list_errors(), awaiting_promotion=awaiting)

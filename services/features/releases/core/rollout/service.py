@@ -5,7 +5,8 @@ Invariant: every state that waits has a deadline, and its error gives the reason
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final, assert_never
 
 from msgspec import Struct
@@ -13,8 +14,8 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.core.rollout.crashes import CrashCount
-from swarmbus.features.releases.core.rollout.events import Action, Note, Resume, Snapshot
-from swarmbus.features.releases.core.rollout.failures import Failure, TaskFailure
+from swarmbus.features.releases.core.rollout.events import Action, Note, Probe, Resume, Snapshot
+from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, TaskFailure
 from swarmbus.features.releases.core.rollout.ports import HostRules, PortChecks
 from swarmbus.features.releases.core.rollout.service_states import (
     Baseline,
@@ -37,6 +38,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verifying,
     Version,
 )
+from swarmbus.features.releases.core.rollout.task_checks import ServerErrors, TaskChecks
 from swarmbus.features.releases.core.steps import has_rollback_state
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.convergence import verdicts
@@ -45,7 +47,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.port_responses import Reach
+from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_occurrence_count
@@ -74,6 +76,10 @@ class OtherServices(Struct, frozen=True, kw_only=True):
     lost_dependencies: tuple[str, ...] = ()
     has_peer: Callable[[], bool]
     """Returns whether another program of the release is starting, which this service may need."""
+    has_unready_peer: Callable[[], bool]
+    """Returns whether such a program hasn't responded to a check."""
+    is_stack_ready: Callable[[], bool]
+    """Returns whether the new tasks of the other services have started."""
     can_probe: bool = False
     """Whether a request tests the whole new stack. An unchanged service also waits for the verdicts of the others."""
 
@@ -87,6 +93,10 @@ class ServiceRelease:
         self.state: ServiceState = Pending()
         self.request: Resume | None = None
         """The request that the last snapshot calls for, until it is sent."""
+        self.task_checks: TaskChecks | None = None
+        """The checks of its new tasks, until it first converges."""
+        self._has_passed = False
+        self._errors = ServerErrors()
         self._plan = plan
         self._hosts = hosts
         self._out = out
@@ -150,6 +160,31 @@ class ServiceRelease:
     def has_started(self) -> bool:
         slots = () if self.progress is None else self.progress.slots
         return any(each.current and TaskState.STARTING <= each.state <= TaskState.COMPLETE for each in slots)
+
+    @property
+    def is_held(self) -> bool:
+        return self.is_converging and self.task_checks is not None and self.task_checks.is_held
+
+    @property
+    def has_responded(self) -> bool:
+        """Whether it has converged, and all of its checked ports work."""
+        if self.ports is None:
+            return self._has_passed
+        reaches = {reach for _, _, reach in self.ports.list_results()}
+        return bool(reaches) and reaches <= {Reach.CONNECTED, Reach.RESPONDED}
+
+    @property
+    def has_server_errors(self) -> bool:
+        state = self.state
+        return isinstance(state, Followed) and self._errors.find_longest(state.version.baseline.ports) is not None
+
+    def record_result(self, now: float, probe: Probe, result: HttpResult | None) -> None:
+        """Record the end of a probe. The result is None if it shows nothing about the version."""
+        ports = self.task_checks.ports.get(probe.task_id) if self.task_checks else self.ports
+        if ports is not None:
+            ports.record(now, probe, result)
+            if result is not None:
+                self._errors.record(now, probe, result)
 
     def start(self, service: Service, baseline: Baseline, since: float, *, is_restored: bool = False) -> None:
         """Begin to wait for a service that has received its step, or its rollback. ``since`` is the cluster's time."""
@@ -248,6 +283,10 @@ class ServiceRelease:
             self._resume_if_recovered(state.version, snapshot, tasks)
         if progress.stage is Stage.WORKING and self._has_lost_dependency(state, now, tasks, others):
             return
+        if isinstance(state, Converging) and progress.stage is Stage.WORKING:
+            self._check_new_tasks(state, now, snapshot, tasks, others)
+            if self.state is not state:
+                return
         stalled_s = now - state.changed_at
         reply = snapshot.diagnoses.get(self.name)
         state.wants_diagnosis = verdicts.needs_diagnosis(progress, stalled_s)
@@ -258,6 +297,55 @@ class ServiceRelease:
             self._conclude_wait(state, now, snapshot, self._diagnose(state, progress, reply, stalled_s, tasks), tasks)
         if self.is_converging:
             self._check_deadlines(state, now, service, reply)
+
+    def _check_new_tasks(
+        self, state: Converging, now: float, snapshot: Snapshot, tasks: Sequence[Task], others: OtherServices
+    ) -> None:
+        if (checks := self.task_checks) is None or snapshot.nodes is None:
+            return
+        if checks.is_waiting:  # A check has its own deadline, which ends in a rollback.
+            state.changed_at = state.advanced_at = now
+            if state.turn_at is not None:
+                state.turn_at = min(now, state.turn_at + now - checks.checked_at)
+        targets = [] if has_rollback_state(state.version.service) else _list_targets(snapshot, tasks)
+        create = partial(self._create_port_checks, state.version, snapshot)
+        failure = checks.advance(now, targets, create, is_stack_ready=others.is_stack_ready())
+        is_served = any(is_reachable(snapshot, x) and x.id not in checks.ports for x in snapshot.tasks[self.name])
+        errors, limit_s = self._find_errors(state.version, checks.ports, others, is_held=checks.is_held and is_served)
+        if failure := failure or (errors if errors and errors.waited_s >= limit_s else None):
+            state.checks = Checks(ports=checks.ports[failure.task_id])
+            self.fail(failure)
+        else:
+            self._send_probes(checks.plan_probes(now), errors, limit_s)
+
+    def _create_port_checks(self, version: Version, snapshot: Snapshot) -> PortChecks:
+        return PortChecks(
+            version.service,
+            list((snapshot.nodes or {}).values()),
+            self._plan,
+            version.baseline.ports,
+            hosts=self._hosts,
+            is_new=version.baseline.is_new,
+            had_rejected_host=version.baseline.had_rejected_host,
+        )
+
+    def _find_errors(
+        self, version: Version, targets: Container[TaskId], others: OtherServices, *, is_held: bool = False
+    ) -> tuple[PortFailure | None, float]:
+        """Return the server errors that no other service's start explains, and how long they may last."""
+        self._errors.retain(targets)
+        errors = self._errors.find_longest(version.baseline.ports)
+        if errors is not None and others.has_unready_peer():
+            self._errors.restart()
+            errors = None
+        return errors, limits.get_error_limit(version.service.spec, self._plan, is_held=is_held)
+
+    def _send_probes(self, actions: Iterable[Action], errors: PortFailure | None, limit_s: float) -> None:
+        for action in actions:
+            if errors is not None and isinstance(action, Note):
+                self._note(f"{self.name}: {errors.result}; retrying for up to {limit_s:g} s")
+            else:
+                self._out.append(action)
 
     def _record_advance(self, state: Starting, now: float, progress: Progress, *, is_certain: bool) -> None:
         """Restart the clock of the stall limit, unless the service has been in the same situation before."""
@@ -319,7 +407,8 @@ class ServiceRelease:
             if isinstance(state, Converging):
                 running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
                 watched = frozenset(() if progress.job else (each.id for each in running))
-                checks = state.checks or Checks()
+                self._has_passed = self.task_checks is not None and watched <= self.task_checks.passed
+                checks, self.task_checks = state.checks or Checks(), None
                 self.state = Verifying(state.version, progress, state.tasks_progress, checks, now, watched)
             elif any(each > Reach.REFUSED for each in state.version.baseline.ports.values()):
                 self.state = Rechecking(state.version, progress, now)
@@ -426,7 +515,7 @@ class ServiceRelease:
         ):
             state.steady_at = now
         if others.can_probe:
-            self._check_ports(state, now, snapshot, tasks)
+            self._check_ports(state, now, snapshot, tasks, others)
 
     def _watch_again(self, state: Verifying, now: float, *, is_crash: bool) -> None:
         """Wait for the tasks that replace the watched ones, as after a crash, a rotation, or a drain."""
@@ -457,27 +546,22 @@ class ServiceRelease:
         self._note(f"warning: {self.name} is still running; use `mode: replicated-job` to wait for its result")
         return False
 
-    def _check_ports(self, state: Verifying, now: float, snapshot: Snapshot, tasks: Sequence[Task]) -> None:
-        service, baseline, checks = state.version.service, state.version.baseline, state.checks
+    def _check_ports(
+        self, state: Verifying, now: float, snapshot: Snapshot, tasks: Sequence[Task], others: OtherServices
+    ) -> None:
+        service, checks = state.version.service, state.checks
         if checks.ports is None:
-            nodes = list((snapshot.nodes or {}).values())
-            checks.ports = PortChecks(
-                service,
-                nodes,
-                self._plan,
-                baseline.ports,
-                hosts=self._hosts,
-                is_new=baseline.is_new,
-                had_rejected_host=baseline.had_rejected_host,
-            )
+            checks.ports = self._create_port_checks(state.version, snapshot)
         active = [each for each in tasks if each.desired_state <= TaskState.RUNNING and not each.status.state.terminal]
         active = [] if isinstance(service.spec.mode, ReplicatedJob | GlobalJob) else active
         targets = _list_targets(snapshot, active)
-        if failure := checks.ports.find_failure(can_retry=bool(active)):
+        errors, limit_s = self._find_errors(state.version, targets, others)
+        failure = checks.ports.find_failure(can_retry=bool(active))
+        if failure := failure or (errors if errors and errors.waited_s >= limit_s else None):
             self.fail(failure)
             return
         steady_at = state.steady_at
-        self._out += checks.ports.plan_probes(now, targets, steady_at)
+        self._send_probes(checks.ports.plan_probes(now, targets, steady_at), errors, limit_s)
         if steady_at is not None and (not active or checks.ports.is_finished(steady_at)):
             self._finish(state, checks.ports, now, snapshot)
         elif (

@@ -20,6 +20,7 @@ from swarmbus.features.releases.core.rollout.events import (
     Snapshot,
 )
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, StartupFailed, is_broken
+from swarmbus.features.releases.core.rollout.holds import checks_new_tasks
 from swarmbus.features.releases.core.rollout.ownership import find_foreign_change
 from swarmbus.features.releases.core.rollout.ports import HostRules
 from swarmbus.features.releases.core.rollout.precedent import Precedent
@@ -36,6 +37,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verified,
     Verifying,
 )
+from swarmbus.features.releases.core.rollout.task_checks import TaskChecks
 from swarmbus.features.releases.core.steps import has_rollback_state, is_unverified_change
 from swarmbus.features.releases.records import (
     PlanAction,
@@ -142,6 +144,9 @@ class StackProgress:
             is_optional=not is_new and step.name in status.was_down,
         )
         each.start(service, baseline, since)
+        hold = next((hold for hold in status.holds if hold.service_id == service.id), None)
+        if hold is not None or (is_new and checks_new_tasks(self._plan, status, step)):
+            each.task_checks = TaskChecks(hold)
         mode = service.spec.mode
         if isinstance(mode, ReplicatedJob | GlobalJob) and mode.schedule is not None and step.name not in self._needed:
             # Ignore a run that has failed or is in progress, because the release applies to the next run.
@@ -249,17 +254,15 @@ class StackProgress:
         each.leave()
         self.errors.pop(each.name, None)
 
-    def _record_results(self, now: float, snapshot: Snapshot) -> None:
+    def record_results(self, now: float, snapshot: Snapshot) -> None:
         for probe, result in (each for each in snapshot.results if each[0].address.service in self.services):
             each = self.services[probe.address.service]
             task = next((task for task in snapshot.tasks.get(each.name, ()) if task.id == probe.task_id), None)
             # A task that was stopped or disconnected in the meantime can't respond, whatever its version.
             is_void = result is None or (not result.status and (task is None or not is_reachable(snapshot, task)))
-            if each.ports is not None:
-                each.ports.record(now, probe, None if is_void else result)
+            each.record_result(now, probe, None if is_void else result)
 
     def judge_all(self, now: float, snapshot: Snapshot) -> None:
-        self._record_results(now, snapshot)
         observed = [each for each in self.services.values() if each.is_open and each.name in snapshot.tasks]
         self._judge_each(now, snapshot, [each for each in observed if each.is_new], can_probe=self.is_settled)
         is_decided = not any(each.is_new and each.is_open for each in self.services.values())
@@ -296,6 +299,18 @@ class StackProgress:
                 sorted(other.name for other in needed if isinstance(other.state, Failed | Left | Tolerated))
             ),
             has_peer=lambda: any(_may_be_awaited(other, each) for other in self.services.values()),
+            # Two services that both return errors would otherwise wait for each other.
+            has_unready_peer=lambda: any(
+                _may_be_awaited(other, each) and not (other.has_responded or other.has_server_errors)
+                for other in self.services.values()
+            ),
+            is_stack_ready=lambda: (
+                not any(
+                    other.is_new and other.is_converging and not (other.task_checks and other.task_checks.is_waiting)
+                    for other in self.services.values()
+                    if other is not each and other in observed
+                )
+            ),
             can_probe=can_probe,
         )
 
@@ -330,6 +345,8 @@ class StackProgress:
             name in self._changed and name not in (status.already_failing or ()) for name in broken
         ):
             return False  # All services are rolled back.
+        if any(each.is_held and not each.has_crashed for each in unfinished):
+            return True  # Its update would continue without the checks.
         if any(rollback.may_roll_back(plan, step) and rollback.is_restorable(plan, step) for step in plan.steps):
             return any(rollback.may_roll_back(plan, step) for step in changed)
         # No rollback is delayed, so report the other services that don't start. A crashing service may need the failed one.
@@ -388,7 +405,6 @@ class StackProgress:
         self._display.add(self.services.values())
 
     def judge_restored(self, now: float, snapshot: Snapshot) -> None:
-        self._record_results(now, snapshot)
         everything = list(self.services.values())
         waiting = [each for each in everything if each.is_open]
         for each in waiting:

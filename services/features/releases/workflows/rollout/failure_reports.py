@@ -21,7 +21,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.port_responses import PORT_HINT, Reach
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, get_status_reason, get_update_reason
 from swarmbus.kit.model.status.progress import Stage
@@ -181,8 +181,10 @@ async def _describe_port_failure(
         error.add_note(
             "  hint: if it needs longer to start, use --timeout, or set `x-verify: {timeout: 5m}` for the service"
         )
-    if service.previous_spec is not None and service.spec.task.container.health_check is None:
-        error.add_note("  hint: with a health check and `order: start-first`, the old version would have kept serving")
+    spec = service.spec
+    may_overlap = spec.update.order is UpdateOrder.START_FIRST or spec.update.canary
+    if service.previous_spec is not None and not may_overlap and not spec.task.container.mounts:
+        error.add_note("  hint: with `order: start-first`, the old version would have kept serving")
     error.add_note("  hint: if this result is expected, use --check-path PATH or --check-path none, or set `x-verify`")
     return error
 
