@@ -66,15 +66,29 @@ def test_release_without_rollback_pauses_update_and_does_not_block_fix() -> None
     async def scenario(user: User) -> None:
         await user.deploy(web=web(2))
         async with visit(user) as responses:
-            for flags, version in ("", 2), ("", 2), (ROLLBACK, 3):
+            for flags, version in ("", 2), ("", 2), ("", 5), (ROLLBACK, 3):
                 output = await user.deploy(flags, 1, web=web(2, V=version, STATUS=500))
                 assert "GET / returned 500" in output
                 assert "the site is down" not in output
-                await user.cluster.swarmctl("why")
             await user.deploy(web=web(2, V=4))
         assert set(responses) == {"web:1", "web:4"}
         await user.run("service update --force --replicas 3 shop_web")
         assert await user.run("why") == "no issues\n"
+
+    check(scenario)
+
+
+def test_remedies_of_paused_update_work() -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(web=web())
+        assert "run `swarmctl stack rollback shop`" in await user.deploy("", 1, web=web(V=2, STATUS=500))
+        assert "did not pass the check" in (await user.cluster.swarmctl("why")).stdout
+        await user.run("stack rollback shop")
+        assert user.list_versions("web") == ["1", "2"]
+        await user.deploy("", 1, web=web(V=2, STATUS=500))
+        await user.deploy("--check-path none", web=web(V=2, STATUS=500))
+        await user.deploy("--check-path default", web=web(V=3))
+        assert await user.cluster.request("GET", "/") == "web:3"
 
     check(scenario)
 

@@ -44,6 +44,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.fakes.clock_and_ids import SeededIds
@@ -146,6 +147,12 @@ class MemorySwarm(SimulatedSwarm):
         self.write(create(node))
         self.responsive_nodes.add(node.id)
         return node
+
+    def enable_overlay_networks(self) -> None:
+        """Let every node run tasks on overlay networks."""
+        for node in list(self.state.nodes.values()):
+            engine = _replace(node.description.engine, plugins=(NodeCapability.OVERLAY.value,))
+            self.change_node(node.id, description=_replace(node.description, engine=engine))
 
     def change_node(self, name: str, **fields: object) -> None:
         """Replace fields of a node."""

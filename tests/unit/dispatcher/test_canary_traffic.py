@@ -87,6 +87,7 @@ def test_scaling_during_release_keeps_canary_task_and_adds_stable_tasks() -> Non
 def test_overlay_names_include_canary_task_before_promotion_only_without_published_port(is_published: bool) -> None:
     swarm = CanarySwarm()
     swarm.remove_service("web")
+    swarm.enable_overlay_networks()
     swarm.settle()
     network = swarm.create_network("back", driver=DriverConfig(name="overlay"))
     task = replace(a_service_spec().task, networks=(NetworkAttachmentConfig(target=network.id),))

@@ -10,15 +10,17 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.permissions.protection import has_restricted_volumes
 from swarmbus.dispatcher.core.versions.replica_counts import carry_replica_count
 from swarmbus.kit.model.ids import ServiceId, build_spec_version_id
-from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.objects import Service, SpecVersion
 from swarmbus.kit.model.rollback_data import find_current_data, keep_current_data, list_gained_mounts
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import endpoint_of_tasks
+from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
@@ -114,12 +116,20 @@ def get_rollback_target(service: Service, spec: ServiceSpec) -> tuple[ServiceSpe
     """Return the spec and the spec version that a rollback restores after a service is updated to ``spec``.
 
     That is usually the service's current spec. But an update that only scales the service, or changes nothing, keeps an
-    earlier version as the target, so that a bad release can still be rolled back.
+    earlier version as the target, so that a bad release can still be rolled back. A version that failed its check
+    doesn't become the target either, unless it changed a port, which may have gained an access control.
     """
     previous = service.previous_spec
+    is_rejected = is_paused_by_check(service) and can_abort_update(service)
+    if previous is not None and is_rejected and _list_ports(service.spec) == _list_ports(previous):
+        return previous, service.previous_spec_version
     if previous is None or not is_same_except_size(service.spec, spec) or is_same_except_size(previous, spec):
         return service.spec, service.spec_version
     return _resize_rollback_target(previous, service.spec, spec), service.previous_spec_version
+
+
+def _list_ports(spec: ServiceSpec) -> list[PortConfig]:
+    return [effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports]
 
 
 def _resize_rollback_target(previous: ServiceSpec, old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:

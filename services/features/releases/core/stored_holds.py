@@ -18,6 +18,8 @@ from swarmbus.features.releases.records import ReleaseRecord, ReleaseStatus, dec
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.states import FailureAction, UpdateState
+from swarmbus.kit.model.status.legacy_text import CHECK_FAILED, with_update_reason
+from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, build_update_op
@@ -86,8 +88,8 @@ def _pause_update(state: StoreState, record: ReleaseRecord, hold: TrafficHold) -
     ):
         return
     if update.state is UpdateState.UPDATING:
-        message = f"paused, because the new version did not pass the check of release {record.release.number}"
-        yield replace(service, update_status=replace(update, state=UpdateState.PAUSED, message=message, reason=None))
+        reason = UpdateReason(code=ReasonCode.CHECK_FAILED, detail=CHECK_FAILED)
+        yield replace(service, update_status=with_update_reason(replace(update, state=UpdateState.PAUSED), reason))
     for task in tasks:
         if is_task_active(task) and hold.has_version(task.spec_version) and get_slot_key(task) in serving:
             yield stop_task(task)

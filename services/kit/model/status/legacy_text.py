@@ -197,6 +197,7 @@ def without_probe_output(text: str) -> str:
 
 # -- updates
 
+CHECK_FAILED: Final = "the new version did not pass the check of its release"
 CANARY_FAILED: Final = "the canary failed"
 INCONCLUSIVE: Final = "canary inconclusive: "
 NOT_COMPARED: Final = "canary judged only by "
@@ -256,6 +257,8 @@ def get_update_reason(status: UpdateStatus) -> UpdateReason:
     if (task := _FAILED_TASK.search(text)) is not None:
         task_id, task_name, how = task.groups("")
         reason = replace(reason, code=ReasonCode.TASK_FAILED, task_id=task_id, task_name=task_name, detail=how)
+    elif text.endswith(CHECK_FAILED):
+        return replace(reason, code=ReasonCode.CHECK_FAILED, detail=CHECK_FAILED)
     for code, pattern in (ReasonCode.CANARY_FAILED, _FAILED_CANARY), (ReasonCode.ROTATION_FAILED, _FAILED_ROTATION):
         if (found := pattern.search(text)) is not None:
             return replace(reason, code=code, detail=found[1])

@@ -57,6 +57,8 @@ class ReasonCode(StrEnum):
 
     TASK_FAILED = "task-failed"
     CANARY_FAILED = "canary-failed"
+    CHECK_FAILED = "check-failed"
+    """A deployment ended before the new tasks passed its check."""
     ROTATION_FAILED = "rotation-failed"
     """Another service failed with a new version of a secret or config that this service also uses."""
 

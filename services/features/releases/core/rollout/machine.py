@@ -213,7 +213,7 @@ class ReleaseMachine:
 
     def _save_holds(self, undone: Sequence[str] | None = None) -> None:
         current = tuple(holds.update_holds(self._status.holds, self.stack.services.values(), undone))
-        if undone is not None:  # The write that ends the release or starts its rollback follows.
+        if undone is not None:  # The write that finishes the release or starts its rollback follows.
             self._status = replace(self._status, holds=current)
         elif current != self._status.holds:
             self._save(holds=current)

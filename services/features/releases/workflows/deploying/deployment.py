@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from itertools import takewhile
@@ -60,6 +61,7 @@ from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
@@ -476,4 +478,8 @@ async def _find_spec_before_stalled_update(context: Context, service: Service) -
         return None
     async with aclosing(context.client.services.progress(service.id)) as found:
         slots = (await anext(found)).slots
-    return None if any(each.current and each.state is TaskState.RUNNING for each in slots) else previous
+    # A new task that still shares its slot hasn't passed its release's check.
+    tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
+    counts = Counter(each.slot or each.node_id for each in tasks if each.desired_state is TaskState.RUNNING)
+    running = (each for each in slots if each.current and each.state is TaskState.RUNNING)
+    return None if any(counts[each.slot or each.node_id] == 1 for each in running) else previous

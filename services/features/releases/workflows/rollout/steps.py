@@ -19,6 +19,7 @@ from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
+from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
 from swarmbus.operations.context import Context
 
 
@@ -44,6 +45,9 @@ async def apply_service_step(context: Context, step: ReleaseStep, current: Servi
             # Deploying the version that runs supersedes the failed update. Storing the same spec clears its issue.
             with suppress(PermissionDenied):
                 return await replace_spec(context, current, step.spec, step.spec)
+        if current.spec == step.spec and is_paused_by_check(current):  # The cause or the check may have changed.
+            with suppress(PermissionDenied):
+                return await services.resume(current.id, version=current.meta.version)
         return current
     assert step.old is not None, "an update step has an old spec"
     # An operator can't read the login, so a step that changes nothing else doesn't show whether it was applied.
