@@ -147,14 +147,6 @@ def _delete_files(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
         subprocess.run(["rm", "-rf", "--one-file-system", *entries], capture_output=True, check=False)
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _isolate_saved_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Keep the databases that releases save out of the user's home directory."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
-        yield
-
-
 @pytest.fixture(scope="module", autouse=True)
 def _hide_default_socket(request: pytest.FixtureRequest) -> Iterator[None]:
     """Keep a test that forgets to name its stub cluster's socket away from a real node on this host."""

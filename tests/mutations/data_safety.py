@@ -16,7 +16,29 @@ def _image_bug(file: str, description: str, before: str, after: str, test: str) 
     return Planted(description=description, file=f"services/agent/{file}", before=before, after=after, units=units)
 
 
+def _retained_files_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
+    units = (f"tests/shell/applications/test_retained_files.py::test_{test}",)
+    return Planted(description=description, file=f"services/agent/{file}", before=before, after=after, units=units)
+
+
 DATA_SAFETY = (
+    _retained_files_bug(
+        "core/written_files.py",
+        "empty databases evict one with rows",
+        "return -files.content_bytes,",
+        "return 0,",
+        "empty_databases_never_evict_one_with_rows",
+    ),
+    _retained_files_bug(
+        "drivers/file_trees.py", "the node follows a task's link", " | os.O_NOFOLLOW", "", "links_are_never_followed"
+    ),
+    _bug(
+        "releases/workflows/deploying/deployment.py",
+        "a restart empties a database",
+        "await protect_task_data(self.context, plan, self.options)",
+        "plan",
+        "shell/applications/test_data_protection.py::test_database_moves_to_volume_before_release",
+    ),
     _image_bug(
         "shell/image_stores.py",
         "the layers of a corrupt manifest are deleted",

@@ -20,7 +20,7 @@ them as dataclasses.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -76,6 +76,7 @@ __all__ = [
     "SupportsAttach",
     "SupportsCleanup",
     "SupportsExec",
+    "SupportsFileExport",
     "SupportsFirewall",
     "SupportsForeignMounts",
     "SupportsHealth",
@@ -484,6 +485,18 @@ class OwnFiles:
     """Precedes each path below ``directory`` in a report."""
     skipped: frozenset[str] = frozenset()
     """The paths, with the prefix, of volumes and of system directories."""
+    code_directories: frozenset[str] = frozenset()
+    """The directories that a volume must not replace, whichever files they have."""
+    is_copy: bool = False
+    """Whether the files were exported, so that only their modification times are the task's."""
+
+
+@runtime_checkable
+class SupportsFileExport(Protocol):
+    """A controller whose task's files are out of the agent's reach once the task has exited."""
+
+    async def export_own_files(self, directory: Path, paths: Collection[str]) -> OwnFiles:
+        """Copy what the exited task wrote, and these paths, to an empty directory."""
 
 
 @runtime_checkable

@@ -16,7 +16,6 @@ from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.collector import DiskCollector
 from swarmbus.agent.shell.database import TaskDatabase
-from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
 from swarmbus.agent.shell.downtime import DowntimeRecorder
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
@@ -114,7 +113,6 @@ class AgentApp(DeferredReadinessMixin):
             self._build_node_facts(),
         )
         self._status_commands = StatusCommandRunner(runtime.clock, self._find_task)
-        self._database_files = DatabaseFileMonitor(lambda: self.tasks.entries.values())  # noqa: PLW0108 - self.tasks is created later
         self._leases = LeaseClient(runtime.bus, runtime.node.facts.node_id, lambda: self._link.managers)
         self._sockets = TaskSockets(TaskFileStore.of(settings.state_dir), self._leases.send, self._find_task)
         self.tasks = TaskRunner(
@@ -180,7 +178,6 @@ class AgentApp(DeferredReadinessMixin):
 
     def _on_task_change(self, entry: ManagedTask) -> None:
         self._status_commands.on_task_change(entry)
-        self._database_files.on_task_change(entry)
         is_over = entry.machine.status.state.terminal or entry.task.id not in self.tasks.entries
         if is_over and entry.spec.task.container.image:
             self._collector.request()
@@ -234,7 +231,6 @@ class AgentApp(DeferredReadinessMixin):
             usage=self._usage,
             metrics=self._metrics,
             status_commands=self._status_commands,
-            database_files=self._database_files,
             image_copier=self._image_copier,
             addr=advertised,
             local_addr=self._local,
@@ -272,6 +268,7 @@ class AgentApp(DeferredReadinessMixin):
         self._volumes.load_recorded_volumes()
         self._local_volumes.load_records_and_scan()
         await self.tasks.log_archive.load()
+        await asyncio.to_thread(self.tasks.files.store.load)
         stored = self._database.load()
         if self._use_firewall:
             await self._firewall.start({each.task.id for each in stored if not each.status.state.terminal})
@@ -299,6 +296,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("downtime", self._downtime.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
+            self._owner.spawn("kept files", self.tasks.files.run()),
             self._owner.spawn("image copies", self._image_copier.run(evicting)),
             self._owner.spawn("image stores", self._image_stores.serve()),
             self._owner.spawn("image verification", self._image_stores.verify_periodically()),
@@ -320,7 +318,7 @@ class AgentApp(DeferredReadinessMixin):
             await self._session.notify_shutdown(shutdown_notice)
         await self._metrics.close()
         await self._status_commands.close()
-        await self._database_files.close()
+        await self.tasks.files.close()
         await self.tasks.close()
         await self._sockets.close()
         await self._leases.close()

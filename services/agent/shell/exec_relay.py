@@ -13,8 +13,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
+import msgspec
+
 from swarmbus.agent.drivers import api
-from swarmbus.agent.shell.database_files import search_task
 from swarmbus.agent.shell.exec_sessions import open_exec_session
 from swarmbus.agent.shell.outbox import publish_output_with_retry
 from swarmbus.agent.shell.tasks import TaskRunner
@@ -22,7 +23,7 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, ExecRequest, Measured, OutputChunk
-from swarmbus.kit.messages.task_reports import SEARCH_DATABASES_COMMAND
+from swarmbus.kit.messages.task_reports import SEARCH_DATABASES_COMMAND, SEARCH_FILES_COMMAND
 from swarmbus.kit.model.ids import ExecId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
@@ -87,11 +88,11 @@ class ExecRelay:
         if isinstance(request.act, messages.Measure):
             await self._stream_task_stats(request, controller, request.act.interval_s)
             return None
-        if request.act == messages.RunCommand(argv=SEARCH_DATABASES_COMMAND):
-            entry = self._tasks.entries.get(request.task_id)
-            if entry is not None and (paths := await search_task(entry)):
-                chunk = OutputChunk(data="".join(f"{each}\n" for each in paths).encode())
-                await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
+        if isinstance(act := request.act, messages.RunCommand) and act.argv in {
+            SEARCH_DATABASES_COMMAND,
+            SEARCH_FILES_COMMAND,
+        }:
+            await self._search_files(request, act.argv)
             return 0
         session = await open_exec_session(controller, request.act, self._node_addr)
         try:
@@ -107,6 +108,16 @@ class ExecRelay:
             return await session.wait()
         finally:
             await session.close()
+
+    async def _search_files(self, request: ExecRequest, command: tuple[str, ...]) -> None:
+        if (entry := self._tasks.entries.get(request.task_id)) is None:
+            raise api.Failed(f"task {request.task_id} is not running on this node")
+        data = msgspec.json.encode(await self._tasks.files.list_current(entry))
+        if command == SEARCH_DATABASES_COMMAND:
+            data = "".join(f"{each}\n" for each in entry.unsaved_databases).encode()
+        for start in range(0, len(data), messages.CHUNK_BYTES_MAX):
+            chunk = OutputChunk(data=data[start : start + messages.CHUNK_BYTES_MAX])
+            await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
 
     async def _get_running_task_controller(self, request: ExecRequest) -> api.Controller:
         found = self._tasks.find(request.task_id)

@@ -16,6 +16,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON
+from swarmbus.kit.model.workloads.written_files import WrittenFiles
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 LOG_COPY_RETRIES_MAX = REMOVE_ATTEMPTS_MAX - 2
@@ -53,7 +54,13 @@ class ManagedTask(Struct, eq=False):
     """The wall-clock time at which this agent started stopping the task."""
     log_copy_attempts: int = 0
     is_searched: bool = False
-    """Whether the searches for ``unsaved_databases`` have started."""
+    """Whether the searches for ``written`` have started."""
+    written: WrittenFiles | None = None
+    is_retained: bool = False
+    """Whether the task has exited, and the node has the files that it wrote."""
+    may_write: bool = False
+    """Whether the task's start no longer waits for a move of files."""
+    is_being_removed: bool = False
     unsaved_databases: tuple[str, ...] = ()
 
     def on_stopping(self, now: float) -> None:

@@ -37,7 +37,6 @@ from swarmbus.agent.core.session import (
     StopReconnecting,
 )
 from swarmbus.agent.core.status_reports import RETRY_DELAY_S
-from swarmbus.agent.shell.database_files import DatabaseFileMonitor
 from swarmbus.agent.shell.exec_relay import ExecRelay
 from swarmbus.agent.shell.host_usage import HostUsageMeter
 from swarmbus.agent.shell.image_copies import ImageCopier
@@ -110,7 +109,6 @@ class DispatcherSession:
         usage: TaskUsageMonitor,
         metrics: MetricCommandRunner,
         status_commands: StatusCommandRunner,
-        database_files: DatabaseFileMonitor,
         image_copier: ImageCopier,
         addr: str,
         local_addr: str,
@@ -131,7 +129,6 @@ class DispatcherSession:
         self._usage = usage
         self._metrics = metrics
         self._status_commands = status_commands
-        self._database_files = database_files
         self._image_copier = image_copier
         self._addr = addr
         self._local_addr = local_addr
@@ -459,7 +456,8 @@ class _SessionAttempt:
             metrics=session._metrics.get_latest_values(),
             status_results=session._status_commands.take_results(),
             memory_kills=session._usage.memory_kills.list_recent(session._runtime.clock.monotonic()),
-            unsaved_databases=session._database_files.list_results(),
+            unsaved_databases=session._tasks.files.list_databases(),
+            written_files=session._tasks.files.list_results(),
         )
         reply = await self._connection.call(
             messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._session._link)

@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
 
 import msgspec
 
@@ -62,6 +63,7 @@ from swarmbus.agent.shell.task_persistence import TaskPersistence
 from swarmbus.agent.shell.task_sockets import TaskSockets
 from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext, VolumeCopyController
 from swarmbus.agent.shell.volume_gate import VolumeGate
+from swarmbus.agent.shell.written_files.keeper import FileKeeper
 from swarmbus.kit.messages.overlay import JoinNetworks
 from swarmbus.kit.messages.session import Assignments
 from swarmbus.kit.model.ids import TaskId, VolumeId
@@ -143,6 +145,7 @@ class TaskRunner:
         self._persistence = TaskPersistence(database, self._report_stored_statuses)
         self._orphans = OrphanTaskTracker(drivers, owner, self.entries, self.retry_volume_blocked_tasks)
         self._volume_gate = VolumeGate(self.entries, lambda: self._worker, drivers, self._orphans, copies)
+        self.files = FileKeeper(Path(node.volumes_dir).parent, clock, self)
         self._mount_gate = MountGate(lambda: self._worker, drivers, node, copies.volumes.host_volumes)
 
     # -- called by the app --
@@ -443,6 +446,7 @@ class TaskRunner:
                     self._stop_tracking_task(entry, left_behind)
         entry.changed.notify_all()
         self._sockets.on_task_change(entry)
+        self.files.on_task_change(entry)
         self._on_change(entry)
         self._reset_retry_timer(entry)
 
@@ -512,9 +516,12 @@ class TaskRunner:
                 await self._volume_gate.check_before_prepare(entry)
             elif operation is DriverOperation.REMOVE:
                 await entry.retain_log(controller, self.log_archive)
+                await self.files.keep_before_removal(entry)
             await self._update_firewall(entry, operation)
             started = entry.machine.status.state >= TaskState.STARTING
             async with self._mount_gate.admit(entry) if operation in _NEEDS_FULL_BUNDLE else nullcontext():
+                if operation is DriverOperation.START:
+                    await self.files.move_before_start(entry)
                 return await run_driver_operation(
                     operation,
                     controller,

@@ -100,7 +100,7 @@ class VariableHandlers:
         with read_object_strictly(await read_json_body(request)) as body:
             (version, changes), seen = _read_edits(body), body.get_str("preview")
         app, observer = request.match_info["app"], _StartObserver()
-        options = DeployOptions(name=app, wait=False, stores_copies=False)
+        options = DeployOptions(name=app, wait=False)
         deployment = Deployment(Context(self._context.client, CallbackReporter(None)), options, observer)
 
         async def run() -> SwarmError | None:

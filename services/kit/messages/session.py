@@ -22,6 +22,7 @@ from swarmbus.kit.model.ids import NodeId, SessionId, TaskId, VolumeId
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
 from swarmbus.kit.model.storage.volumes import AccessMode, VolumeSecret
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.written_files import WrittenFiles
 
 
 class SessionRequest(Value, frozen=True, kw_only=True):
@@ -116,6 +117,7 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     """The results of some or all of the node's status commands, or None if its release doesn't run them."""
     unsaved_databases: tuple[UnsavedDatabases, ...] | None = None
     """The node's current results, or None if this heartbeat doesn't report them."""
+    written_files: tuple[WrittenFiles, ...] = ()
     memory_kills: tuple[MemoryKills, ...] | None = None
     """The node's current results, or None if this heartbeat doesn't report them."""
 

@@ -9,6 +9,7 @@ from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.task_reports import StatusReport
+from swarmbus.kit.model.workloads.written_files import WrittenFiles
 
 HEARTBEAT_RESULTS_MAX = 200
 """The maximum number of results in one heartbeat. If a node has more, they take turns."""
@@ -22,6 +23,8 @@ SEARCH_DATABASES_COMMAND = ("swarmbus-search-databases",)
 
 An agent of an earlier release fails to find such a program.
 """
+SEARCH_FILES_COMMAND = ("swarmbus-search-files",)
+"""Such a command that prints the ``WrittenFiles`` of the task's stack on its node, as a JSON list."""
 
 
 class UnsavedDatabases(Value, frozen=True, kw_only=True):
@@ -66,6 +69,7 @@ class TaskReport(Value, frozen=True, kw_only=True):
     is_stale: bool = False
     """Whether the report is older than its ``max_age_s``, the command keeps failing, or the task's node is down."""
     unsaved_databases: tuple[str, ...] = ()
+    written_files: WrittenFiles | None = None
 
 
 class TaskReportsRequest(Value, frozen=True, kw_only=True):
@@ -74,7 +78,7 @@ class TaskReportsRequest(Value, frozen=True, kw_only=True):
     services: tuple[str, ...] = ()
     """IDs, names, or ID prefixes. Empty means all services."""
     wants_databases: bool = False
-    """Whether to return the tasks that have ``UnsavedDatabases`` instead, including finished ones."""
+    """Whether to return the tasks that have ``UnsavedDatabases`` or ``WrittenFiles`` instead, including finished ones."""
 
 
 class TaskReportsReply(Value, frozen=True, kw_only=True):

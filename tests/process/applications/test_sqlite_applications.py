@@ -60,14 +60,14 @@ def test_sqlite_database_is_reported_and_then_kept(tmp_path: Path, isolation: st
         assert FIX in explain()
         add("first")
         output = app.swarmctl(*DEPLOY).stderr
-        assert "shop_web wrote the SQLite database notes.db" in output
+        assert "shop wrote notes.db outside a volume" in output
         assert FIX in output
 
         assert "next `swarmctl deploy`" in app.swarmctl("env", "set", "shop", "PERSISTENT_PATHS=notes.db", "A=1").stderr
         (directory / "version").write_text("two")
         output = app.swarmctl(*DEPLOY).stderr
-        assert "copied notes.db" in output
-        assert "DATA LOSS" not in output
+        assert "moving notes.db to a volume" in output
+        assert "warning" not in output
         assert app.swarmctl("run", "shop", "./add", "second").stdout == "first second\n"
         assert "SQLite" not in explain()
 
@@ -84,7 +84,7 @@ def test_sqlite_database_is_reported_and_then_kept(tmp_path: Path, isolation: st
         assert "PERSISTENT_PATHS=notes.db" in app.swarmctl(*DEPLOY, code=1).stderr
 
 
-def test_operator_restores_saved_database_after_setup(tmp_path: Path) -> None:
+def test_operator_keeps_database_and_restores_uploads_after_stack_rm(tmp_path: Path) -> None:
     (directory := tmp_path / "shop").mkdir()
     (directory / "add").write_text(f"#!/usr/bin/python3\n{ADD}")
     (directory / "add").chmod(0o755)
@@ -104,11 +104,12 @@ def test_operator_restores_saved_database_after_setup(tmp_path: Path) -> None:
             return done.stdout if line.startswith("swarmctl exec") else done.stderr
 
         run("swarmctl deploy --stable=1s && swarmctl exec shop_worker ./add first")
-        (restore,) = re.findall(r"this copy, run `(.*)`", run("swarmctl env set --stable=1s shop A=1"))
-        assert run("swarmctl exec shop_worker ./add second") == "second\n"
-        assert "copied notes.db" in run("swarmctl deploy --setup --stable=1s")
-        assert run("swarmctl exec shop_worker ./add") == "second\n"
-        run(restore)
-        assert "its variables are retained" in run("swarmctl stack rm shop")
-        run("swarmctl deploy --stable=1s")
-        assert run("swarmctl exec shop_worker ./add") == "first\n"
+        assert "moving notes.db to a volume" in run("swarmctl env set --stable=1s shop A=1")
+        run("swarmctl exec shop_worker sh -c 'mkdir uploads; echo old > uploads/logo'")
+        (restore,) = re.findall(r"and then run `(.*)`", run("swarmctl stack rm shop"))
+        assert restore in run("swarmctl deploy --stable=1s")
+        run("swarmctl exec shop_worker sh -c 'mkdir uploads; echo newer > uploads/logo; echo other > uploads/other'")
+        (undo,) = re.findall(r"to use it instead, run `(.*)`", run(restore))
+        assert run("swarmctl exec shop_worker sh -c './add second; cat uploads/*'") == "first second\nold\nother\n"
+        run(undo)
+        assert run("swarmctl exec shop_worker cat uploads/logo") == "newer\n"

@@ -12,11 +12,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.agent.drivers.api import OwnFiles
-from swarmbus.agent.shell.database_files import find_written_databases
 from swarmbus.features.applications.core.one_off_spec import build_one_off_command
 from swarmbus.features.applications.detection.procfile import extract_shell_line, parse_procfile_command
-from swarmbus.features.applications.workflows.data.carried_data import READ_SCRIPT, WRITE_SCRIPT, format_manual_scripts
 from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths, with_persistent_paths
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.rollback_data import describe_rollback_data, keep_current_data
@@ -24,6 +21,7 @@ from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, ServiceS
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, UpdateOrder
 from swarmbus.kit.model.workloads import persistent_paths as model
+from swarmbus.kit.model.workloads.written_files import WrittenPath, find_entry, suggest_volume
 
 INSERT = (
     "import glob, sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('pragma journal_mode=wal');"
@@ -50,12 +48,10 @@ def run_task(directory: Path, entries: tuple[str, ...], *command: str) -> subpro
     return subprocess.run(argv, cwd=directory, env=env, capture_output=True, text=True, check=False)
 
 
-def create_database(path: Path, *, written_at: float = 0) -> None:
+def create_database(path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript("create table t(x); insert into t values (1);")
-    if written_at:
-        os.utime(path, (written_at, written_at))
 
 
 def test_entries_are_normalized_and_merged() -> None:
@@ -102,16 +98,16 @@ def test_rollback_keeps_persistent_paths(earlier: tuple[str, ...]) -> None:
 
 def test_remedy_keeps_existing_entries_and_is_relative_to_workspace_member() -> None:
     spec = build_spec("uploads", line="cd apps/api\nserve")
-    assert model.format_database_remedy(spec, ["apps/api/my db"]).text == (
+    assert suggest_volume(spec, [WrittenPath(path="apps/api/my db")]).text == (
         "run `swarmctl env set shop 'PERSISTENT_PATHS=uploads,file:my db' && swarmctl deploy`"
     )
 
 
 def test_remedy_never_hides_code_of_container() -> None:
     spec = build_spec(driver="docker")
-    assert "PERSISTENT_PATHS=/app/data &&" in model.format_database_remedy(spec, ["/app/data/a.db"]).text
-    assert model.format_database_remedy(spec, ["/app/a.db"]).text.startswith("configure the application")
-    assert not model.find_entry_for_database(replace(spec.task, driver="process"), "a,b.db")
+    assert "PERSISTENT_PATHS=/app/data &&" in suggest_volume(spec, [WrittenPath(path="/app/data", is_file=False)]).text
+    assert suggest_volume(spec, [WrittenPath(path="/app/a.db")]).text.startswith("configure the application")
+    assert not find_entry(replace(spec.task, driver="process"), WrittenPath(path="a,b.db"))
 
 
 def test_database_is_created_through_dangling_link_with_journal_on_volume(tmp_path: Path) -> None:
@@ -135,71 +131,3 @@ def test_command_does_not_start_when_link_fails(tmp_path: Path) -> None:
     done = run_task(tmp_path / "task", ("file/a.db", "b.db"), "echo", "started")
     assert done.returncode != 0
     assert not done.stdout
-
-
-def run_script(directory: Path, script: str, *arguments: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    (volume := directory.parent / "volume").mkdir(exist_ok=True)
-    env = {**os.environ, "SWARMBUS_APP_DIR": str(directory), model.LINKED_VOLUME_VARIABLE: str(volume)}
-    argv = ("sh", "-c", script, "sh", *arguments)
-    return subprocess.run(argv, cwd=directory, env=env, input=data, capture_output=True, check=False)
-
-
-def test_copy_to_volume_rejects_truncated_archive_and_never_overwrites(tmp_path: Path) -> None:
-    create_database(tmp_path / "old/var/a.db")
-    archive = run_script(tmp_path / "old", READ_SCRIPT, ".", "var/a.db").stdout
-
-    def write(staging: str, data: bytes) -> subprocess.CompletedProcess[bytes]:
-        arguments = (staging, "var/a.db", str(len(archive)), f"task-{staging}", "own")
-        return run_script(tmp_path / "old", WRITE_SCRIPT, *arguments, data=data)
-
-    assert write("one", archive[:-512]).returncode != 0
-    assert not (tmp_path / "volume/var").exists()
-    assert write("two", archive).stdout == b""
-    assert run_task(tmp_path / "new", ("var/a.db",), sys.executable, "-c", INSERT, "var/a.db").stdout[0] == "2"
-    assert write("three", archive).stdout == b"exists\n"
-    assert run_task(tmp_path / "new", ("var/a.db",), sys.executable, "-c", INSERT, "var/a.db").stdout[0] == "3"
-
-
-@pytest.mark.parametrize(
-    ("task", "replaces", "is_replaced"),
-    [("a", "own", True), ("b", "own", False), ("a", "never", False), ("b", "always", True)],
-)
-def test_second_copy_replaces_only_unused_copy(tmp_path: Path, task: str, replaces: str, is_replaced: bool) -> None:
-    (old := tmp_path / "old").mkdir()
-    for text, arguments in (("first", ("a", "own")), ("second", (task, replaces))):
-        (old / "a.db").write_text(text)
-        archive = run_script(old, READ_SCRIPT, ".", "a.db").stdout
-        done = run_script(old, WRITE_SCRIPT, text, "a.db", str(len(archive)), *arguments, data=archive)
-    assert (done.returncode, done.stdout) == (0, b"replaced\n" if is_replaced else b"exists\n")
-    versions = [
-        (tmp_path / "volume" / x / "a.db").read_text() for x in (".", "second.old" if is_replaced else "second")
-    ]
-    assert versions == (["second", "first"] if is_replaced else ["first", "second"])
-
-
-@pytest.mark.parametrize("entry", ["my data/a.db", "my data"])
-def test_printed_scripts_restore_database_with_its_log(tmp_path: Path, entry: str) -> None:
-    save, restore = format_manual_scripts(".", entry)
-    create_database(tmp_path / "old/my data/a.db")
-    with closing(sqlite3.connect(tmp_path / "old/my data/a.db")) as connection:
-        connection.executescript("pragma journal_mode=wal; insert into t values (2);")
-        archive = run_script(tmp_path / "old", save).stdout
-    insert = (sys.executable, "-c", INSERT, "my data/a.db")
-    run_task(tmp_path / "new", (entry,), *insert)
-    assert run_script(tmp_path / "new", restore, data=archive).returncode == 0
-    assert run_task(tmp_path / "new", (entry,), *insert).stdout[0] == "3"
-
-
-def test_search_finds_only_written_databases(tmp_path: Path) -> None:
-    top = tmp_path / "task"
-    for name in ("instance/store", "node_modules/a/b.db", ".cache/c.db", "mounted/d.db", "../outside/e.db"):
-        create_database(top / name)
-    for name, log in (("index.db", b""), ("logged.db", b"frames")):
-        create_database(top / name, written_at=1)
-        (top / f"{name}-wal").write_bytes(log)
-    (top / "text.db").write_text("not a database")
-    (top / "link.db").symlink_to(tmp_path / "outside/e.db")
-    (top / "link").symlink_to(tmp_path / "outside")
-    os.mkfifo(top / "pipe.db")
-    files = OwnFiles(directory=str(top), since=2, skipped=frozenset({"mounted"}))
-    assert find_written_databases(files) == ("instance/store", "logged.db")

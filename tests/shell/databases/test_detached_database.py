@@ -31,6 +31,7 @@ def test_unsaved_database_issue_suggests_detached_database(
     service, context = Service(id=ServiceId("s"), spec=spec, previous_spec=previous), Mock()
     context.view.services = {service.id: service}
     context.task_reports.databases.list_results.return_value = [(Mock(meta=Mock(created_at=1.0)), ["db.sqlite3"])]
+    context.task_reports.databases.list_files.return_value = []
     (issue,) = find_unsaved_database_issues(context, service)
     assert issue.remedy.startswith("database pg is not attached; run `swarmctl db attach pg shop`") is is_suggested
     assert "PERSISTENT_PATHS" in issue.remedy

@@ -6,19 +6,18 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
-
-from swarmbus.features.applications import task_data
-from swarmbus.features.applications.workflows import variable_edits
-from swarmbus.features.applications.workflows.data import saved_databases
 from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
+
+from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import PRIVILEGED_STACK, deploy, effective_env, store, with_client
 from tests.shell.web.test_dashboard_permissions import TOKEN, fetch
 from tests.support.components.web_harness import WebHarness
+from tests.support.fakes.written_files import DATABASE_NEXT_TO_CODE, report_written
 from tests.support.hosts.ports import free_remote_api
 
 PATH = "/ui/variables/shop"
@@ -59,10 +58,6 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 def read_stored() -> AppVariables:
     found: AppVariables = with_client(lambda client: fetch_variables(client, "shop"))
     return found
-
-
-async def find_database(_: object, services: Any) -> list[UnsavedDatabase]:
-    return [UnsavedDatabase(each, "/app/a.db", Mock(id="t1")) for each in services]
 
 
 def test_edits_are_stored_as_exact_text_and_update_only_application_processes(site: Site) -> None:
@@ -130,23 +125,19 @@ def test_admin_only_process_receives_operator_value_only_after_approval(site: Si
 
 
 def test_unsaved_database_blocks_edits_until_user_discards_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (variable_edits, task_data):
-        monkeypatch.setattr(module, "search_services", find_database)
-    assert "would delete the SQLite database /app/a.db" in site.save(A="1")[1]["message"]
+    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
+    assert "would start without its database /app/a.db" in site.save(A="1")[1]["message"]
     assert read_stored().values == {}
     body, reply = site.preview(A="1", DISABLE_DATABASE_COPY="1")
-    assert "DATA LOSS" in reply["effects"]["notes"][0]
+    assert "start without /app/a.db" in reply["effects"]["notes"][0]
     assert site.send(PATH, body)[0] == 200
 
 
-def test_database_that_appears_after_preview_stops_release_without_copy(
-    site: Site, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(task_data, "search_services", find_database)
-    monkeypatch.setattr(saved_databases, "list_running_tasks", AsyncMock(return_value=[Mock(id="t1")]))
-    assert "the change is stored" in site.save(A="1")[1]["message"]
+def test_database_that_appears_after_preview_stops_release(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
+    monkeypatch.setattr(variable_edits, "protect_files", AsyncMock())
+    assert "the variables are stored" in site.save(A="1")[1]["message"]
     assert effective_env(site.server) == {"MODE": "file"}
-    assert not (tmp_path / "state/swarmbus/saved-databases").exists()
 
 
 def test_attachment_is_listed_separately_and_cannot_be_edited(site: Site) -> None:

@@ -19,7 +19,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 from urllib.parse import quote
 
 import docker
@@ -484,6 +484,25 @@ class DockerEngineClient:
 
         async with self._open_async_stream(open_stream) as items:
             yield items
+
+    async def list_changes(self, name: str) -> dict[str, bool]:
+        """Return the paths that a container has modified or added, each with whether it is new."""
+        changes = await self._call_in_thread_pool(lambda client: client.diff(name))
+        return {each["Path"]: each["Kind"] == 1 for each in changes or () if each["Kind"] in {0, 1}}
+
+    async def read_archive(self, name: str, path: str, read: Callable[[IO[bytes]], None]) -> None:
+        """Call ``read`` in a thread, with a tar stream of a container's path."""
+
+        def send_request(client: docker.APIClient) -> None:
+            url, headers = (
+                f"{client.base_url}/v{client.api_version}/containers/{name}/archive",
+                {"Accept-Encoding": "identity"},
+            )
+            with client.get(url, params={"path": path}, headers=headers, stream=True, timeout=CALL_TIMEOUT_S) as reply:
+                client._raise_for_status(reply)
+                read(reply.raw)
+
+        await self._call_in_thread_pool(send_request)
 
     # -- processes in containers --
 

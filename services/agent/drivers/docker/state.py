@@ -255,6 +255,8 @@ class ContainerConfig(msgspec.Struct, frozen=True):
     labels: dict[str, str] | None = msgspec.field(default=None, name="Labels")
     stop_signal: str = msgspec.field(default="", name="StopSignal")
     tty: bool = msgspec.field(default=False, name="Tty")
+    working_dir: str = msgspec.field(default="", name="WorkingDir")
+    volumes: dict[str, object] | None = msgspec.field(default=None, name="Volumes")
 
 
 class ContainerNetworkEndpoint(msgspec.Struct, frozen=True):

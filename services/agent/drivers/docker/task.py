@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+import posixpath
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -19,6 +20,7 @@ from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers import api
 from swarmbus.agent.drivers.docker.devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker.exec import DockerAttachSession, DockerExecSession
+from swarmbus.agent.drivers.docker.file_export import extract_archive, select_exports
 from swarmbus.agent.drivers.docker.images import ImagePuller
 from swarmbus.agent.drivers.docker.log_limit import create_with_log_limit
 from swarmbus.agent.drivers.docker.log_stream import LogReader
@@ -49,6 +51,7 @@ from swarmbus.agent.drivers.docker.state import (
     format_port_and_protocol,
     parse_engine_timestamp,
 )
+from swarmbus.agent.drivers.file_trees import list_skipped_paths
 from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
 from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore, files_by_index, get_container_path
 from swarmbus.agent.drivers.task_ports import ChosenPort
@@ -60,6 +63,7 @@ from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
 from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
 from swarmbus.kit.runtime.notifier import wait_at_most
@@ -70,11 +74,6 @@ if TYPE_CHECKING:
 
 ENGINE_RETRY_S = 30.0
 """An unresponsive engine is queried again after this long, or as soon as it reconnects."""
-
-_SYSTEM_DIRECTORIES = frozenset(
-    {f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "go", "include", "lib", "sbin", "share")}
-    | {"/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/lib/apt", "/var/lib/dpkg", "/var/tmp"}  # noqa: S108 - these paths are skipped
-)
 
 
 class DockerController:
@@ -441,12 +440,30 @@ class DockerController:
         # The cgroups show that the process is the container's, and not an unrelated one in this PID namespace.
         if not pid or await asyncio.to_thread(find_container_cgroups, container.id, pid) is None:
             return None
-        mounts = (each for each in self._bundle.container.mounts if each.source or each.type is MountType.TMPFS)
+        return self._describe_own_files(container, f"/proc/{pid}/root")
+
+    async def export_own_files(self, directory: Path, paths: Collection[str]) -> api.OwnFiles:
+        container = await self._require_started_container()
+        files = self._describe_own_files(container, str(directory))
+        changes = await self._engine.list_changes(container.id)
+        anonymous = (*(container.config.volumes or ()), *(each.target for each in self._bundle.container.mounts))
+        exports = select_exports(files, changes, [each.rstrip("/") for each in (*paths, *anonymous)])
+        for path in exports:
+            with suppress(NotFound):
+                await self._engine.read_archive(container.id, path, partial(extract_archive, files, changes, path))
+        # The copy lacks the other files of the image's directories, which may be code.
+        shipped = {path for path, is_new in changes.items() if not is_new and not is_covered(path, exports)}
+        shipped |= {parent for parent in map(posixpath.dirname, exports) if not changes.get(parent)}
+        return replace(files, code_directories=files.code_directories | shipped, is_copy=True)
+
+    def _describe_own_files(self, container: InspectedContainer, directory: str) -> api.OwnFiles:
+        payloads = {get_container_path(each) for each in self._bundle.payloads}
         return api.OwnFiles(
-            directory=f"/proc/{pid}/root",
+            directory=directory,
             since=parse_engine_timestamp(container.state.started_at),
             prefix="/",
-            skipped=_SYSTEM_DIRECTORIES | {each.target.rstrip("/") for each in mounts},
+            skipped=list_skipped_paths(self._bundle.container) | payloads,
+            code_directories=frozenset({container.config.working_dir or "/"}),
         )
 
     async def _find_container(self) -> InspectedContainer | None:

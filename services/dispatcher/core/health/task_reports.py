@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.health_part import HealthPart
@@ -20,9 +21,11 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.remedy import Remedy, suggest
+from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_age
-from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
+from swarmbus.kit.model.workloads import written_files as files
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX, get_status_command
 
 
@@ -53,14 +56,39 @@ def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issu
 
 
 def find_unsaved_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
-    results = [] if context.task_reports is None else list(context.task_reports.databases.list_results(service))
+    """Yield the issues of the files that a service has, or had, outside its volumes."""
+    if context.task_reports is None:
+        return
+    results = list(context.task_reports.databases.list_results(service))
+    own = [x for _, x in context.task_reports.databases.list_files(service) if x.service_name == service.name]
+    if f"{PERSISTENT_PATHS}=" in service.spec.task.container.env:
+        own = [each for each in own if any(path.has_database for path in each.paths)]
+    written = [path for each in own if not each.retained_at for path in each.missing_paths]
+    issue = partial(build_service_issue, "service", service, WARN)
     if paths := sorted({path for _, found in results for path in found})[:WARNINGS_MAX]:
         text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume, where it is lost"
         since = min(task.meta.created_at for task, _ in results)
-        remedy = format_database_remedy(service.spec, paths)
+        databases = [path for each in own for path in each.paths if path.has_database]
+        remedy = files.suggest_volume(
+            service.spec, (*written, *(databases or (files.WrittenPath(path=x) for x in paths)))
+        )
         for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(HealthPart))):
             remedy = suggest(advice, "; to use SQLite instead, ", remedy)
-        yield build_service_issue("service", service, WARN, text, "unsaved-database", since=since, remedy=remedy)
+        yield issue(text, "unsaved-database", since=since, remedy=remedy)
+    if others := [each for each in written if each.path not in paths]:
+        text = f"service {service.name} wrote {files.format_paths(others)} outside a volume, so a new task lacks that"
+        yield issue(text, "unsaved-files", remedy=files.suggest_volume(service.spec, written))
+    retained = [each for each in own if each.expires_at and each.missing_paths]
+    if retained and not is_unscheduled_job(service.spec):
+        remedy = suggest("to bring them back on a volume, run ", files.suggest_restore(retained))
+        yield issue(
+            files.describe_retained(retained),
+            "retained-files",
+            since=min(x.retained_at for x in retained),
+            remedy=remedy,
+        )
+    if losses := files.describe_losses(each for each in own if each.retained_at):
+        yield issue(losses[0], "lost-files", remedy=suggest("see ", swarmctl("app files ls -a", own[0].stack)))
 
 
 def find_memory_kill_issues(context: IssueContext, service: Service) -> Iterator[Issue]:

@@ -106,7 +106,7 @@ class ReportIntake:
         if heartbeat.memory_kills is not None:
             self.task_reports.record_memory_kills(node, heartbeat.memory_kills, now)
         if heartbeat.unsaved_databases is not None:
-            self.task_reports.databases.record(node, heartbeat.unsaved_databases)
+            self.task_reports.databases.record(node, heartbeat.unsaved_databases, heartbeat.written_files)
         if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:
             self.task_usage[node] = TaskUsage(
                 cpu_cores=sum(row.cpu_cores for row in rows),

@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -129,16 +130,11 @@ class TaskReports:
                 yield TaskReportsReply(reports=(report,))
 
     def _list_databases(self, service: Service) -> list[TaskReport]:
+        report = partial(TaskReport, service_id=service.id, service_name=service.name, report=StatusReport())
+        databases, files = self.databases.list_results(service), self.databases.list_files(service)
         return [
-            TaskReport(
-                service_id=service.id,
-                service_name=service.name,
-                task_id=task.id,
-                node_id=task.node_id or NodeId(""),
-                report=StatusReport(),
-                unsaved_databases=paths,
-            )
-            for task, paths in self.databases.list_results(service)
+            *(report(task_id=x.id, node_id=x.node_id or NodeId(""), unsaved_databases=paths) for x, paths in databases),
+            *(report(task_id=TaskId(each.id), node_id=node, written_files=each) for node, each in files),
         ]
 
     def list_reports(self, service: Service, now: float) -> Iterator[TaskReport]:

@@ -1,14 +1,19 @@
-"""Retains, in the leader's memory, the SQLite databases that nodes found outside the volumes of their tasks."""
+"""Retains, in the leader's memory, the databases and other files that nodes found outside the volumes of their tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, HEARTBEAT_DATABASE_TASKS_MAX, UnsavedDatabases
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
+from swarmbus.kit.model.workloads.written_files import PATHS_MAX, WrittenFiles
 from swarmbus.kit.state.state import StoreState
 
 
@@ -16,13 +21,29 @@ class UnsavedDatabaseReports:
     def __init__(self, state: StoreState) -> None:
         self._state = state
         self._by_node: dict[NodeId, dict[TaskId, tuple[str, ...]]] = {}
+        self._files: dict[NodeId, dict[str, list[WrittenFiles]]] = {}
 
-    def record(self, node: NodeId, results: Sequence[UnsavedDatabases]) -> None:
-        """Replace a node's results. Only those about its own tasks are ever read."""
+    def record(self, node: NodeId, results: Sequence[UnsavedDatabases], files: Sequence[WrittenFiles] = ()) -> None:
+        """Replace a node's results. Only the databases of its own tasks are ever read."""
         self._by_node.pop(node, None)
+        self._files.pop(node, None)
+        for found in files[:HEARTBEAT_DATABASE_TASKS_MAX]:
+            if found.id.replace("-", "").isalnum():  # Remedies contain the ID.
+                self._files.setdefault(node, {}).setdefault(found.stack, []).append(
+                    replace(found, paths=found.paths[:PATHS_MAX])
+                )
         for each in results[:HEARTBEAT_DATABASE_TASKS_MAX]:
             paths = tuple(map(sanitize_status_text, each.paths[:DATABASES_MAX]))
             self._by_node.setdefault(node, {})[each.task_id] = paths
+
+    def list_files(self, service: Service) -> Iterator[tuple[NodeId, WrittenFiles]]:
+        """Yield the files of the running tasks of a service's stack, and those that nodes keep for that stack."""
+        stack = service.spec.annotations.labels.get(STACK_LABEL, "")
+        for node, by_stack in self._files.items() if stack and is_app_process(service.spec) else ():
+            for files in by_stack.get(stack, ()):
+                task = self._state.tasks.get(TaskId(files.id))
+                if files.retained_at or (task is not None and task.node_id == node and not task.status.state.terminal):
+                    yield node, files
 
     def list_results(self, service: Service) -> Iterator[tuple[Task, tuple[str, ...]]]:
         """Yield the databases of the running tasks, and of the finished tasks of the service's current version."""

@@ -46,6 +46,7 @@ from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
+from swarmbus.kit.model.workloads.written_files import MOVE_LABEL
 
 _VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
@@ -122,6 +123,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     LEASE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     LEASE_SCOPE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # An operator's native process is confined, so its read-only mounts are always enforced.
+    MOVE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     RELOADED_SECRET_LABEL: ON_SERVICES,
     ROUTE_TO_LABEL: ON_SERVICES,

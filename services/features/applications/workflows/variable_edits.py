@@ -4,7 +4,7 @@ Invariants:
 
 - Edits are saved only if the variables and the predicted effects are still those that the user saw.
 - Only the edited variables are written, so an admin approves no other value.
-- No database is copied to this host. Edits that would delete one are rejected before they are stored.
+- Edits that would empty a database are rejected before they are stored.
 """
 
 from __future__ import annotations
@@ -16,18 +16,16 @@ import msgspec
 
 from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
-from swarmbus.features.applications.workflows.data.saved_databases import DISABLE_COPY, select_replaced
-from swarmbus.features.applications.workflows.data.unsaved_databases import print_warning, search_services
-from swarmbus.features.releases.interface.deploying import Deployment
-from swarmbus.features.releases.interface.values import PlanAction, ReleaseStep
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.features.applications.workflows.data.carried_data import protect_files
+from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
+from swarmbus.features.releases.interface.values import PlanAction, ReleasePlan
+from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.persistent_paths import format_database_remedy
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
@@ -123,7 +121,9 @@ async def preview_edits(client: Client, app: str, version: str, changes: Changes
     for process in processes:
         add_variables(process.spec, new, admin_only)
     steps = await environment.predict_steps(context, app, processes, changes, new)
-    await _check_databases(context, app, processes, steps, new)
+    await protect_files(
+        context, ReleasePlan(stack=app, source="", steps=steps), DeployOptions(), is_dry_run=True, variables=new
+    )
     replaced = (each for each in _list_attached(old, processes) if changes.get(each.name) is not None)
     notes += (f"warning: {each.name} replaces the value from {each.origin}" for each in replaced)
     updated = [each for each in steps if each.verb is PlanAction.UPDATE]
@@ -136,27 +136,8 @@ async def preview_edits(client: Client, app: str, version: str, changes: Changes
     )
 
 
-async def _check_databases(
-    context: Context, app: str, processes: Sequence[Service], steps: Sequence[ReleaseStep], new: AppVariables
-) -> None:
-    """Raise FailedPrecondition if the steps delete a database, unless the application has opted out of copies."""
-    found = await search_services(context, processes) if steps else []
-    if not (lost := [each for each in select_replaced(found, steps) if each.task is not None]):
-        return
-    if new.values.get(DISABLE_COPY) == "1":
-        print_warning(context, lost, "the restart deletes that data", has_hint=False)
-        return
-    paths = list(dict.fromkeys(each.path for each in lost))
-    error = FailedPrecondition(f"a restart would delete the SQLite database {', '.join(paths)}, so nothing was saved")
-    error.add_note(f"to keep such data, {format_database_remedy(lost[0].service.spec, paths)}")
-    error.add_note(f"`swarmctl env set {app}` saves a copy on your computer before the restart")
-    error.add_note(f"to discard such data from now on, set `{DISABLE_COPY}=1`")
-    raise error
-
-
 async def save_edits(deployment: Deployment, app: str, version: str, changes: Changes, seen: str) -> None:
     """Store edits, and start their release if they need one. ``seen`` is the version of their preview."""
-    assert not deployment.options.stores_copies, "a task could fill this host's disk"
     old, preview = await preview_edits(deployment.context.client, app, version, changes)
     if compute_version(preview) != seen:
         raise environment.make_outdated_error(app)

@@ -21,10 +21,7 @@ from swarmbus.features.releases.cli.brief_progress import BriefDisplay
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.task_data_part import (
-    save_replaced_data,
-)
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, protect_deployment
 from swarmbus.features.releases.workflows.planning.apply import (
     with_failed_jobs,
 )
@@ -48,7 +45,6 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.parsing import parse_duration_s
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
-from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
@@ -160,8 +156,7 @@ async def show_plan(
 
     file, plan = await plan_stack(context, file, options)
     if flags.for_dashboard and await context.get_role() is not UserRole.VIEWER:
-        services = await list_stack_services(context, file.name)
-        await save_replaced_data(context, file, plan, services, may_drop=options.drops_settings, is_dry_run=True)
+        await protect_deployment(context, plan, options, is_dry_run=True)
     if plan.effects is None:
         context.output.print_to_stderr(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"

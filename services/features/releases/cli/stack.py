@@ -29,7 +29,11 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
-from swarmbus.features.releases.workflows.deploying.retained_variables import prepare_removal, retain_variables
+from swarmbus.features.releases.workflows.deploying.retained_variables import (
+    prepare_removal,
+    retain_variables,
+)
+from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
@@ -40,6 +44,7 @@ from swarmbus.features.releases.workflows.stack.options import (
     read_stack_file,
 )
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError, Unimplemented
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Service
@@ -421,6 +426,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     if not (services or others or retained or has_release) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
     has_retained = any(noun == "service" for noun, _ in retained)
+    if end is None:
+        has_retained |= any([await each.report_before_removal(context, services) for each in load_parts(TaskDataPart)])
     keeps_variables = (end is None or has_retained) and await prepare_removal(
         context, stack, services, has_retained=has_retained
     )

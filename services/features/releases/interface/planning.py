@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
+from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart, list_stopped_processes
 from swarmbus.features.releases.workflows.planning.build import PackagedApp, Programs, SourceBuildsPart
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
 from swarmbus.features.releases.workflows.planning.providers import (
@@ -11,6 +11,7 @@ from swarmbus.features.releases.workflows.planning.providers import (
     StackState,
     load_setup_provider,
 )
+from swarmbus.features.releases.workflows.stack.last_applied import follow_fingerprint
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 
 __all__ = [
@@ -24,5 +25,7 @@ __all__ = [
     "StackState",
     "TaskDataPart",
     "choose_image_tag",
+    "follow_fingerprint",
+    "list_stopped_processes",
     "load_setup_provider",
 ]

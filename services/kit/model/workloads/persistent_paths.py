@@ -25,7 +25,6 @@ from msgspec.structs import replace
 from swarmbus.kit.model.specs import Mount, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
 
@@ -132,33 +131,6 @@ def list_dropped_paths(old: Iterable[str], new: Sequence[str]) -> list[str]:
     # An absolute directory has its own volume, so its parent doesn't have its data.
     relative = [each for each in new if not each.startswith("/")]
     return [each for each in old if each not in new and not is_covered(each, relative)]
-
-
-def find_entry_for_database(task: TaskSpec, path: str) -> str:
-    """Return the entry that would keep a database, or an empty string if there is none.
-
-    ``path`` is relative to the upload for a native process, and absolute in a container. A volume can't replace a single
-    file in a container, and would hide the code in the file's directory. So that directory must be one for data.
-    """
-    if not PATH_PATTERN.fullmatch(path):
-        return ""
-    if path.startswith("/"):
-        directory = posixpath.dirname(path)
-        is_for_data = re.search(r"/\.?(?:\w+[_-])?(?:data|instance|storage|sqlite3?)$|^/var/lib/[^/]+$", directory)
-        return format_entry(directory, is_file=False) if is_for_data else ""
-    relative = posixpath.relpath(f"/{path}", f"/{find_app_directory(task)}")
-    return "" if relative.startswith("../") else format_entry(relative, is_file=True)
-
-
-def format_database_remedy(spec: ServiceSpec, paths: Iterable[str]) -> Remedy:
-    """Return the advice that keeps a service's databases. It ends with a command."""
-    entries = [find_entry_for_database(spec.task, each) for each in paths]
-    advice = ""
-    if not all(entries):
-        entries = ["data" if spec.task.driver == "process" else "/data", *filter(None, entries)]
-        advice = f"configure the application to store its database in the directory {entries[0]}, and then "
-    stack = spec.annotations.labels.get(STACK_LABEL, "")
-    return suggest(f"{advice}run ", host_script(format_set_command(stack, (*list_persistent_paths(spec), *entries))))
 
 
 def format_set_command(stack: str, entries: Iterable[str], deploy_command: str = "swarmctl deploy") -> str:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.cli.app import domain, info, processes, promote
+from swarmbus.features.applications.cli.app import domain, files, info, processes, promote
 
 COMMANDS = (
     *info.COMMANDS,
     *processes.COMMANDS,
     *domain.COMMANDS,
     *promote.COMMANDS,
+    *files.COMMANDS,
 )

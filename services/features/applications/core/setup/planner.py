@@ -264,10 +264,11 @@ def _plan_files(sqlite_files: Sequence[str], places: Sequence[DataPath], state: 
     command = format_env_command(state.name, values)
     if state.has_unused_volume:
         reason = "its volume from an earlier deployment is unused until then"
-    if state.has_unsaved_data or state.has_unused_volume or (places and state.has_processes):
+    is_urgent = state.has_unsaved_data or bool(state.unsaved_files)
+    if is_urgent or state.has_unused_volume or (places and state.has_processes):
         command += f" && swarmctl deploy --name {state.name}"
-    if not state.has_stack_file:
-        yield SetupItem(subject, reason, command, values, is_urgent=state.has_unsaved_data)
+    if state.unsaved_files or not state.has_stack_file:
+        yield SetupItem(subject, reason, command, values, is_urgent=is_urgent)
         return
     lines = (
         "store the data under /data, and add these lines to the stack file:",

@@ -9,16 +9,24 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.core.build_hints import format_retry_command
+from swarmbus.features.releases.interface.planning import follow_fingerprint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.workloads import persistent_paths as model
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered
 from swarmbus.operations.context import Context
-from swarmbus.operations.variables_record import fetch_variables, with_used_variables
+from swarmbus.operations.variables_record import (
+    AppVariables,
+    apply_changes,
+    fetch_variables,
+    update_variables,
+    with_used_variables,
+)
 from swarmbus.spec.stack.file import StackFile
 
 ENTRIES_MAX: Final = 32
@@ -87,6 +95,43 @@ async def apply_persistent_paths(
         with_persistent_paths(file.name, each, entries) if is_app_process(each) else each for each in file.services
     )
     return replace(file, services=tuple(services), persistent_paths=entries)
+
+
+def get_restored_directory(path: str) -> str:
+    """Return the persistent path for a restored file whose own path can't be on a volume."""
+    return "/restored-files" if path.startswith("/") else "restored-files"
+
+
+async def store_persistent_paths(context: Context, app: str, entries: Sequence[str]) -> bool:
+    """Add entries to the variable, without approving an operator's value. Return whether any was new."""
+    is_admin = await context.get_role() is UserRole.ADMIN
+
+    def change(old: AppVariables) -> AppVariables:
+        stored = parse_persistent_paths(old.values.get(PERSISTENT_PATHS, "").split(","))
+        if not (added := [each for each in entries if not is_covered(each, stored)]):
+            return old
+        unapproved = (PERSISTENT_PATHS,) * (not is_admin or PERSISTENT_PATHS in old.unapproved)
+        value = ",".join(parse_persistent_paths((*stored, *added)))
+        return apply_changes(old, VariableChanges(values={PERSISTENT_PATHS: value}, unapproved=unapproved))
+
+    if not entries:
+        return False
+    before, after = await update_variables(context.client, app, change, is_admin=is_admin)
+    if is_new := before.values != after.values:
+        context.output.print_to_stderr(f"setting {PERSISTENT_PATHS}={after.values[PERSISTENT_PATHS]}")
+    return is_new
+
+
+def extend_persistent_paths(stack: str, spec: ServiceSpec, entries: Sequence[str]) -> ServiceSpec:
+    """Return a deployed spec with more entries, as the next deployment would create it."""
+    own, container = model.list_persistent_paths(spec), spec.task.container
+    if all(is_covered(each, own) for each in entries):
+        return spec
+    sources = {model.build_mount(stack, get_entry_path(x) if x.startswith("/") else "").source for x in own}
+    mounts = tuple(each for each in container.mounts if each.source not in sources)
+    env = tuple(each for each in container.env if not each.startswith("SWARMBUS_PERSISTENT_DIRS="))
+    bare = replace(spec, task=replace(spec.task, container=replace(container, mounts=mounts, env=env)))
+    return follow_fingerprint(spec, with_persistent_paths(stack, bare, parse_persistent_paths((*own, *entries))))
 
 
 def with_persistent_paths(stack: str, spec: ServiceSpec, entries: Sequence[str]) -> ServiceSpec:

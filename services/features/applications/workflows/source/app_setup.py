@@ -27,7 +27,7 @@ from swarmbus.features.applications.detection.needs.detection import detect_need
 from swarmbus.features.applications.detection.needs.example_variables import read_example_settings
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.procfile import extract_shell_line
-from swarmbus.features.applications.workflows.data.unsaved_databases import search_services
+from swarmbus.features.applications.workflows.data.written_files import fetch_files, list_entries, select_trusted
 from swarmbus.features.applications.workflows.derived_variables import list_outdated_items
 from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.applications.workflows.source.django_settings import fetch_django_needs
@@ -47,7 +47,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
-from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
+from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services, record_expiry
@@ -86,6 +86,8 @@ class SetupOffer:
         self._missing: Sequence[SetupItem] = ()
         self._closing_notes: Sequence[str] = ()
         self._can_keep_files = False
+        self.keeps_new_files = False
+        """Whether the user's answer also covers the files that the new tasks write."""
         self._approved: Mapping[str, str] | None = None
         self._examples: Mapping[str, str] = {}
         self.planned_steps: tuple[ObjectDeployStep, ...] = ()
@@ -147,6 +149,7 @@ class SetupOffer:
                 note(f"{first}to set up {scope}, run `{self._commands.with_setup}`")
             elif self._ask is not None:
                 is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
+        self.keeps_new_files = is_accepted and stack.variables.environment.get(PERSISTENT_PATHS) != ""
         chosen = [each for each in offered if is_accepted or each.is_declared]
         self._missing = () if is_accepted else plan.items  # If an accepted setup fails, its error has the remedy.
         if chosen and is_dry_run:
@@ -194,13 +197,10 @@ async def _plan(
     is_image = not any(each.folder for each in file.builds.values())
     needs = await asyncio.to_thread(detect_needs, source, commands, is_image=is_image)
     # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
-    found = [each for each in await search_services(context, existing) if each.task is not None]
-    # These paths become a variable of the user who accepts, so an operator's service must not supply them to an admin.
-    trusted = {
-        each.name for each in await select_most_trusted(context, [x for x in existing if is_app_process(x.spec)])
-    }
-    trusted &= {each.annotations.name for each in processes}
-    unsaved = tuple(dict.fromkeys(each.entry for each in found if each.entry and each.service.name in trusted))
+    found = [each for each in await fetch_files(context, existing) if each.is_in_use]
+    defined = {each.annotations.name for each in processes}
+    trusted = [each for each in await select_trusted(context, found, existing) if each.files.service_name in defined]
+    unsaved = tuple(list_entries(trusted))
     if is_image and not (
         any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables or stack.variables.values
     ):
@@ -211,7 +211,7 @@ async def _plan(
         defaults=app.defaults - stack.variables.environment.keys(),
         has_stack_file=not app.programs,
         unsaved_files=unsaved,
-        has_unsaved_data=bool(found),
+        has_unsaved_data=any(each.databases for each in found),
     )
     state = await fetch_app_state(context, file, stack, existing, base)
     outdated = await list_outdated_items(context, existing, stack.variables, state)

@@ -31,9 +31,8 @@ from swarmbus.features.releases.workflows.deploying.outcome import describe_fail
 from swarmbus.features.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
-    UnsavedFiles,
-    save_replaced_data,
-    warn_about_task_data,
+    list_stopped_processes,
+    protect_task_data,
 )
 from swarmbus.features.releases.workflows.planning import apply
 from swarmbus.features.releases.workflows.planning.access import hash_inputs
@@ -140,6 +139,7 @@ class Deployment:
         """The number of the release, or 0 if the cluster didn't record it."""
         self.is_skipped = False
         """Whether a rollback started no release, because that could have undone another deployment."""
+        self.reports_task_data = True
         self._reachability = Reachability(context, {})
         self._is_finished_by_leader = True
         """Whether the release itself applies x-backup and prunes. A leader of version 0.3.0 leaves that to the client."""
@@ -159,7 +159,7 @@ class Deployment:
         context.output.on_interrupt = "interrupted: no service was changed"
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
-        await self._check_preconditions(file)
+        await self.check_is_current(file.name)
         earlier = planner.snapshot.services
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
         async with package_apps(
@@ -186,7 +186,8 @@ class Deployment:
         for provider in planner.providers:
             await provider.apply()
             plan = await apply.with_provided_ids(context, plan)
-        found = await self._protect_data(file, plan, planner.snapshot.services)
+        await self.check_is_current(file.name)
+        plan = await protect_deployment(context, plan, self.options)
         before, plan = plan, await apply.apply_stack_resources(context, file, plan)
         await self._report_warnings(plan)
         plan = await apply.with_failed_jobs(context, plan)
@@ -210,11 +211,9 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        for data in found:
-            await data.carry_over(file, may_drop=self.options.drops_settings)
-        is_applied = await self.release(release, release_job=find_release_job(file))
-        if app is not None and self.options.wait:
-            await warn_about_task_data(context, file.name, app.hint_scope)
+        is_applied = await self._start(release, find_release_job(file))
+        if app is not None or list_stopped_processes(release):
+            await self._report_task_data(file.name)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
         if is_applied and release.backups and not self.status.has_backups:
             await apply_backup_jobs(context, release.backups)
@@ -263,23 +262,19 @@ class Deployment:
             note("warning: no service bundles a runtime; for databases, run `swarmctl db update-engines`")
         return runtimes
 
-    async def _check_preconditions(self, file: StackFile) -> None:
-        await self.check_is_current(file.name)
-        for part in load_parts(TaskDataPart):
-            await part.check_deployment(self.context, file, may_drop=self.options.drops_settings)
-
-    async def _protect_data(
-        self, file: StackFile, plan: DeploymentPlan, services: Sequence[Service]
-    ) -> list[UnsavedFiles]:
-        """Save the data that the plan deletes. Return all data of the tasks.
-
-        This follows the build, during which a task can be replaced or create its database.
-        """
-        context, is_confirmed = self.context, self.options.drops_settings
-        return await save_replaced_data(context, file, plan, services, may_drop=is_confirmed)
-
     async def release(self, plan: ReleasePlan, *, release_job: str = "") -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""
+        is_applied = await self._start(await protect_task_data(self.context, plan, self.options), release_job)
+        if list_stopped_processes(plan):
+            await self._report_task_data(plan.stack)
+        return is_applied
+
+    async def _report_task_data(self, stack: str) -> None:
+        for part in load_parts(TaskDataPart) if self.options.wait and self.reports_task_data else ():
+            with suppress(SwarmError):
+                await part.report_after_release(self.context, stack)
+
+    async def _start(self, plan: ReleasePlan, release_job: str) -> bool:
         context, plan = self.context, await self._with_check_path(self._with_options(plan, release_job))
         plan = replace(plan, public_hosts=await find_public_hosts(context, plan.specs.values()))
         context.output.on_interrupt = (
@@ -448,6 +443,17 @@ class Deployment:
 def to_release_steps(steps: Iterable[ServiceStep]) -> tuple[ReleaseStep, ...]:
     shared = set(ReleaseStep.__struct_fields__) - {"needs"}
     return tuple(ReleaseStep(needs=step.after, **{name: getattr(step, name) for name in shared}) for step in steps)
+
+
+async def protect_deployment(
+    context: Context, plan: DeploymentPlan, options: DeployOptions, *, is_dry_run: bool = False
+) -> DeploymentPlan:
+    """Apply ``protect_task_data`` to a plan. This precedes its rotations, which already replace tasks."""
+    rotated = tuple(each.name for each in plan.payloads if each.verb == "rotate")
+    release = ReleasePlan(stack=plan.stack, source="", steps=to_release_steps(plan.steps), rotated=rotated)
+    release = await protect_task_data(context, release, options, is_dry_run=is_dry_run)
+    steps = (replace(x, old=new.old, spec=new.spec) for x, new in zip(plan.steps, release.steps, strict=True))
+    return replace(plan, steps=tuple(steps))
 
 
 async def _find_rollback_targets(

@@ -51,7 +51,7 @@ async def apply_record_changes(
 
 
 async def plan_process_changes(
-    context: Context, app: str, services: Sequence[Service], specs: Iterable[ServiceSpec]
+    context: Context, app: str, services: Sequence[Service], specs: Iterable[ServiceSpec], *, is_confirmed: bool = False
 ) -> DeploymentPlan:
     """Return the plan that gives each service its spec, or raise the error with which the cluster would reject it."""
     steps = tuple(
@@ -67,7 +67,11 @@ async def plan_process_changes(
         if spec != each.spec
     )
     return await admit_plan(
-        context.client, DeploymentPlan(stack=app, steps=steps), StackFile(name=app, services=()), None
+        context.client,
+        DeploymentPlan(stack=app, steps=steps),
+        StackFile(name=app, services=()),
+        None,
+        is_confirmed=is_confirmed,
     )
 
 

@@ -18,8 +18,6 @@ from swarmbus.features.releases import records
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
-    search_task_data,
-    warn_about_task_data,
 )
 from swarmbus.kit.errors import Conflict, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
@@ -31,6 +29,7 @@ from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
+    PERSISTENT_PATHS,
     Changes,
     is_app_process,
 )
@@ -99,23 +98,9 @@ async def release_changes(
 
     if not await _can_release(context, app, await variables_record.fetch_variables(context.client, app), has_only_jobs):
         return False
-    processes = await list_app_processes(context, app)
-    unsaved = [each for each in await search_task_data(context, processes) if each.is_in_running_task]
-    if unsaved:
-        planned = await plan_specs(await variables_record.fetch_variables(context.client, app))
-        changed = {service.name for service, spec in planned if spec != service.spec}
-        try:
-            for data in unsaved:
-                await data.save(app, changed, can_store=deployment.options.stores_copies)
-        except SwarmError as error:
-            error.add_note("the change is stored, and takes effect with the next release")
-            raise
     previous = variables_record.invert_changes(old, changes, is_admin=is_admin)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)
     await _update_processes(deployment, release, changes, plan_specs)
-    # Without its database's address, an application may fall back to a local file.
-    if not unsaved and deployment.options.wait:
-        await warn_about_task_data(context, app)
     if deployment.failures and deployment.number:
         current = records.find_current_release(await context.client.releases.list(app))
         if current is not None and current.state is records.ReleaseState.SUPERSEDED:
@@ -164,7 +149,11 @@ async def _update_processes(
         if deployment.failures:
             return
         current = await variables_record.fetch_variables(context.client, app)
-        if current == variables or await _is_deploying(context, app, after=last):
+        # The release itself adds the paths of a database that it moves.
+        ignored = {PERSISTENT_PATHS: ""}
+        if {**current.values, **ignored} == {**variables.values, **ignored} or await _is_deploying(
+            context, app, after=last
+        ):
             _check_stored(app, current, changes)
             return
     raise Conflict(f"the variables of {app} were modified concurrently")

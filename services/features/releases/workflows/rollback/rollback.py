@@ -15,10 +15,9 @@ from swarmbus.features.releases import records
 from swarmbus.features.releases.core.port_changes import find_dropped_controls, list_port_conflicts
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.features.releases.core.steps import resolve_secret_and_config_ids
-from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
-    search_task_data,
+    protect_task_data,
 )
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
@@ -115,9 +114,8 @@ async def roll_back_stack(
     await _report_side_effects(context, plan, search)
     built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
     release = replace(release, steps=to_release_steps(plan.steps))
-    replaced = {step.name for step in release.steps if step.verb is not PlanAction.LEAVE}
-    for data in await search_task_data(context, existing):
-        await data.save(stack, replaced, may_drop=deployment.options.drops_settings, is_dry_run=is_dry_run)
+    if is_dry_run:
+        await protect_task_data(context, release, deployment.options, is_dry_run=True)
     if not is_dry_run:
         await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
     elif found is not None:

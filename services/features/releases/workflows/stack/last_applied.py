@@ -27,6 +27,7 @@ from swarmbus.kit.model.workloads.service_size import (
     with_declared_size,
     with_size_of,
 )
+from swarmbus.kit.model.workloads.written_files import MOVE_LABEL
 
 _INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PLATFORMS, PROGRAM, VERSIONS})
 """Labels that deployments set for their own bookkeeping."""
@@ -50,6 +51,12 @@ def compute_fingerprint(spec: ServiceSpec) -> str:
     """Compute the fingerprint of a spec."""
     serialized = json.dumps(_to_builtins_without_defaults(file_settable_spec(spec)), sort_keys=True)
     return hashlib.sha256(serialized.encode()).hexdigest()[:_FINGERPRINT_LENGTH]
+
+
+def follow_fingerprint(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
+    """Return ``new``, marked so that its differences from ``old`` don't count as manual changes."""
+    is_as_deployed = get_stored_fingerprint(old) == compute_fingerprint(old)
+    return with_fingerprint(new, compute_fingerprint(new)) if is_as_deployed else new
 
 
 def keep_chosen_size(wanted: ServiceSpec, current: ServiceSpec, *, is_generated: bool) -> ServiceSpec:
@@ -77,6 +84,7 @@ def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
     container = replace(
         container,
         registry_auth="",
+        labels={name: value for name, value in container.labels.items() if name != MOVE_LABEL},
         secrets=tuple(replace(each, secret_id=SecretId("")) for each in container.secrets),
         configs=tuple(replace(each, config_id=ConfigId("")) for each in container.configs),
     )

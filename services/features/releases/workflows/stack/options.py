@@ -54,8 +54,6 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     rolls_back: bool | None = None
     """Whether a failure rolls back all services. None means that it does only for a source directory."""
     drops_settings: bool = False
-    stores_copies: bool = True
-    """Whether a change to variables may save databases on this host. Otherwise, it stops before it deletes one."""
     restores_volumes: bool = False
     """Whether a rollback also returns services to the data that they had in the restored release."""
     watch_s: float | None = None

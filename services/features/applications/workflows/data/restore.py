@@ -1,0 +1,125 @@
+"""Brings back the files that nodes keep of an application's earlier tasks. Used by ``swarmctl app files restore``."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+
+from swarmbus.features.applications.detection.procfile import WEB
+from swarmbus.features.applications.workflows.data import file_moves
+from swarmbus.features.applications.workflows.data.persistent_paths import (
+    get_restored_directory,
+    parse_persistent_paths,
+)
+from swarmbus.features.applications.workflows.data.written_files import TaskFiles, fetch_files, report_retained
+from swarmbus.features.releases.interface.deploying import list_lasting_processes
+from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, list_persistent_paths
+from swarmbus.kit.model.workloads.written_files import FileMove, format_paths
+from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
+from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_app_processes
+
+
+async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_confirmed: bool = False) -> None:
+    """Put retained files on the application's volumes, together with those that its running tasks have.
+
+    The files that ``ids`` name replace other versions. Without IDs, the largest version of each file wins.
+    """
+    services = await list_app_processes(context, app)
+    processes = await select_most_trusted(context, await list_lasting_processes(context, app))
+    found = await fetch_files(context, services)
+    retained = _select_retained(app, found, ids)
+    receiver = await _choose_receiver(context, app, processes, retained[-1])
+    deployed = [entry for each in processes for entry in list_persistent_paths(each.spec)]
+    pinned = {each.node_id for each in (await file_moves.list_volumes(context, app, deployed)).values()}
+    node = next((each.node for each in reversed(retained) if each.node in pinned), retained[-1].node)
+    retained, distant = [x for x in retained if x.node == node], [x for x in retained if x.node != node]
+    if not is_confirmed:
+        await _check_trust(context, app, receiver, retained)
+    running = [each for each in found if each.is_in_use and each.service in processes]
+    local = [each for each in running if each.is_movable and each.node == node]
+    entries, moves = _plan_moves(local, [each._replace(service=receiver) for each in retained], is_preferred=bool(ids))
+    everything = parse_persistent_paths((*deployed, *entries))
+    _check_databases([] if is_confirmed else running)
+    await file_moves.check_node(context, node, await file_moves.list_volumes(context, app, everything))
+    await file_moves.move_files(
+        context, app, processes, everything, moves, node, stored=entries, is_confirmed=is_confirmed
+    )
+    await context.client.services.wait(receiver.id)
+    after = {each.files.id: each for each in await file_moves.report_other_versions(context, services, found)}
+    for source in retained:
+        left = after.get(source.files.id, source).files
+        if not left.is_restorable or left == source.files:
+            raise FailedPrecondition(
+                f"the node didn't restore {format_paths(source.files.paths)}: {left.service_name} had host access or "
+                f"secrets that {receiver.name} lacks, or the files have just expired"
+            )
+    places = sorted({moves[receiver.name].paths[path.path] for each in retained for path in each.files.paths})
+    context.output.print_to_stderr(f"restored {', '.join(places)} of {app}; a volume keeps these paths from now on")
+    stopped = {each.files.id for each in (*retained, *distant, *running)}
+    report_retained(context, [each for key, each in after.items() if key in stopped and not each.is_in_use])
+
+
+def _select_retained(app: str, found: Sequence[TaskFiles], ids: Sequence[str]) -> list[TaskFiles]:
+    retained = {x.files.id: x for x in found if not x.is_in_use and x.files.is_restorable and x.files.paths}
+    if unknown := [each for each in ids if each not in retained]:
+        error = NotFound(f"no node keeps files of {app} with the ID {unknown[0]!r}")
+    elif chosen := [retained[x] for x in ids] or [
+        x for x in retained.values() if x.files.missing_paths and not x.is_from_job
+    ]:
+        return chosen
+    else:
+        error = NotFound(f"no node keeps files that {app} lacks")
+    error.add_note(f"`swarmctl app files ls -a {app}` lists the files on the nodes that are up")
+    raise error
+
+
+async def _choose_receiver(context: Context, app: str, processes: Sequence[Service], source: TaskFiles) -> Service:
+    for each in sorted(processes, key=lambda x: (x.name != source.files.service_name, x.name != f"{app}_{WEB}")):
+        if any(task.desired_state <= TaskState.RUNNING for task in await context.client.services.tasks(each.id)):
+            return each
+    error = FailedPrecondition(f"{app} has no task that could receive the files")
+    error.add_note("deploy it, scale it up, or send a request that wakes it, and try again")
+    raise error
+
+
+async def _check_trust(context: Context, app: str, receiver: Service, retained: Sequence[TaskFiles]) -> None:
+    privilege = (await fetch_admin_only(context, [receiver.spec])).describe(receiver.spec, is_current=True)
+    is_escalation = privilege and not all(each.files.has_host_access for each in retained)
+    if is_escalation and (reason := await describe_operator_access(context, app)):
+        error = FailedPrecondition(f"{receiver.name} {privilege}, and would get another task's data, but {reason}")
+        error.add_note("a file could run code with the service's privileges; if you trust the files, add --force")
+        raise error
+
+
+def _check_databases(running: Sequence[TaskFiles]) -> None:
+    if lost := [path for x in running for path in x.databases if not (x.is_movable and x.find_entry(path))]:
+        error = FailedPrecondition(f"a restart would empty the database {format_paths(lost)}, which no volume can keep")
+        error.add_note("to restore the files anyway, add --force")
+        raise error
+
+
+def _plan_moves(
+    running: Sequence[TaskFiles], retained: Sequence[TaskFiles], *, is_preferred: bool
+) -> tuple[list[str], dict[str, FileMove]]:
+    """Return the entries for the files, and each service's move. The retained files come last."""
+    entries, moves = list[str](), dict[str, FileMove]()
+    for source in (*running, *retained):
+        assert source.service is not None, "the caller has chosen the service"
+        move = moves.pop(source.service.name, FileMove())
+        paths, is_container = dict(move.paths), source.service.spec.task.driver != "process"
+        for written in source.files.paths:
+            if (entry := source.find_entry(written)) and entry.startswith("/") is is_container:
+                paths[written.path] = get_entry_path(entry)
+                entries.append(entry)
+            elif source in retained:
+                entries.append(directory := get_restored_directory("/" * is_container))
+                paths[written.path] = f"{directory}/{posixpath.basename(written.path)}"
+        preferred = (source.files.id,) * (is_preferred and source in retained)
+        moves[source.service.name] = FileMove(
+            sources=(*move.sources, source.files.id), preferred=(*move.preferred, *preferred), paths=paths
+        )
+    return entries, {name: move for name, move in moves.items() if move.paths}

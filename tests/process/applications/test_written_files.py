@@ -1,0 +1,100 @@
+"""Checks that the files of native processes and containers outlast their tasks, on real nodes."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.process.applications.test_app_commands import DEPLOY, App
+from tests.support.hosts.netns import BridgedHosts, unavailable_reason
+from tests.support.nodes.swarm import Swarm, run_swarmctl
+from tests.support.nodes.timers import SHORT_CRASH_WATCH
+from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
+from tests.support.waiting import wait_until
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
+]
+COUNTER = """\
+#!/usr/bin/python3
+import sqlite3, sys, time
+db = sqlite3.connect("count.db", isolation_level=None)
+db.executescript("pragma journal_mode=wal; create table if not exists rows(x)")
+while True:
+    print("committed", db.execute("insert into rows values (1)").lastrowid, flush=True)
+    time.sleep(0.05)
+"""
+
+
+def create_app(directory: Path, procfile: str) -> Path:
+    (directory := directory / "shop").mkdir()
+    (directory / "count").write_text(COUNTER)
+    (directory / "count").chmod(0o755)
+    (directory / "Procfile").write_text(procfile)
+    return directory
+
+
+def run_restore(app: App, output: str) -> None:
+    (command,) = set(re.findall(r"`swarmctl (app files restore.*?)`", output))
+    app.swarmctl(*shlex.split(command))
+
+
+def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
+    with BridgedHosts(2) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        for index in range(2):
+            node = swarm.joining("n2") if index else swarm.node("n1")
+            node.remote_api, node.wrapper = f"{hosts.address(index)}:4242", hosts.wrapper(index)
+            node.start()
+        app = App(swarm.leader(), create_app(tmp_path, "worker: ./count\nclock: sleep 1000\n"))
+        app.swarmctl(*DEPLOY)
+        wait_until(lambda: "committed" in app.swarmctl("logs", "shop_worker").stdout, "a row")
+        assert "moving count.db" in app.swarmctl("app", "restart", "--stable=1s").stderr
+        rows = re.findall(r"committed (\d+)", app.swarmctl("logs", "shop_worker").stdout)
+        assert len(rows) == len(set(rows))
+        assert "warning" not in app.swarmctl(*DEPLOY).stderr
+
+
+def test_first_setup_keeps_new_files_and_crash_keeps_later_ones(tmp_path: Path) -> None:
+    procfile = "release: echo migrated > schema.json\nworker: echo started >> .key; exec sleep 1000\n"
+    with BridgedHosts(1) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        node = swarm.node("n1")
+        node.remote_api, node.wrapper = f"{hosts.address(0)}:4242", hosts.wrapper(0)
+        app = App(node.start(), create_app(tmp_path, procfile))
+        app.swarmctl("deploy", "--setup", "--stable=1s")
+        assert (
+            app.swarmctl("exec", "shop_worker", "cat", "schema.json", ".key").stdout == "migrated\n" + "started\n" * 3
+        )
+        app.swarmctl("exec", "shop_worker", "sh", "-c", "echo late > late.txt")
+        app.swarmctl("service", "update", "--force", "shop_worker")
+        node.kill_process("agent")
+        wait_until(lambda: "app files restore" in run_swarmctl("-s", node.control_socket, "why").stdout, "the issue")
+        run_restore(app, run_swarmctl("-s", node.control_socket, "why").stdout)
+        assert app.swarmctl("exec", "shop_worker", "cat", "late.txt").stdout == "late\n"
+
+
+@pytest.mark.docker
+@pytest.mark.skipif(bool(missing()), reason=missing())
+def test_container_files_are_kept_and_moved(tmp_path: Path) -> None:
+    (directory := tmp_path / "shop").mkdir()
+    (directory / "stack.yaml").write_text(
+        f"services:\n  web: {{image: '{IMAGE}', user: worker, working_dir: /data, stop_signal: SIGKILL,\n"
+        "    deploy: {labels: {swarmbus.program: here}}}\n"
+    )
+    with docker_engine() as engine, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        app = App(swarm.start("n1", "--engine-addr", f"unix://{engine.socket}"), directory)
+
+        def run(script: str) -> str:
+            return app.swarmctl("exec", "shop_web", "sh", "-ec", script).stdout
+
+        app.swarmctl(*DEPLOY, "--resolve-image=never")
+        run("busybox mkdir -p uploads/a; echo logo > uploads/a/logo; echo key > .key")
+        run_restore(app, app.swarmctl("env", "set", "--stable=1s", "shop", "A=1").stderr)
+        assert run("cat uploads/a/logo /restored-files/.key; echo > uploads/a/new; echo > uploads/new") == "logo\nkey\n"
+        run("busybox mkdir db; echo rows > db/CURRENT; echo > db/MANIFEST-1")
+        app.swarmctl("env", "set", "--stable=1s", "shop", "A=2")
+        assert run("cat db/CURRENT uploads/a/logo; echo > db/LOCK") == "rows\nlogo\n"
