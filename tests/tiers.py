@@ -112,6 +112,7 @@ LONG_TESTS = {
     "process/databases/test_restore_history.py": "sim/test_database_history.py",
     "process/databases/test_runtimes.py": "shell/images/test_runtime_cache.py",
     "process/databases/test_stack_databases.py": "process/databases/test_stack_database_changes.py",
+    "process/permissions/test_app_sharing.py": "shell/permissions/test_shared_applications.py",
     "process/permissions/test_shared_cluster_guide.py": "process/permissions/test_stack_scoped_permissions.py",
     "process/provisioning/test_installation_repair.py::test_upgraded_": "process/provisioning/test_python_copy.py",
     "process/recovery/test_total_loss_remedies.py": "unit/databases/test_total_loss.py",

@@ -10,7 +10,10 @@ from collections.abc import Collection, Iterator, Mapping
 from msgspec.structs import replace
 
 from swarmbus.kit import errors
+from swarmbus.kit.model.attachments import without_attachments
+from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.security.app_sharing import is_unconfined
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
@@ -36,11 +39,13 @@ async def confine_native_processes(context: Context, file: StackFile, existing: 
     if all(each.task.driver != "process" for each in file.services):
         return file
     file = with_confinement(file, existing, is_operator=await context.is_operator())
-    errors.reject(problem for spec in file.services if is_confined(spec.task) for problem in _find_conflicts(spec))
+    errors.reject(
+        problem for spec in file.services if is_confined(spec.task) for problem in find_confinement_conflicts(spec)
+    )
     return file
 
 
-def _find_conflicts(spec: ServiceSpec) -> Iterator[errors.Problem]:
+def find_confinement_conflicts(spec: ServiceSpec) -> Iterator[errors.Problem]:
     """Yield the settings that were valid when the file was parsed, but aren't for a confined process."""
     prefix, container = f"service {spec.annotations.name}: ", spec.task.container
     local = tuple(mount for mount in container.mounts if mount.type is not MountType.CLUSTER)
@@ -75,6 +80,33 @@ def with_confinement(file: StackFile, existing: Mapping[str, ServiceSpec], *, is
     )
     defined = (*file.networks, default) if is_missing else file.networks
     return replace(file, services=tuple(services), networks=defined, by_default=file.by_default - confined)
+
+
+def confine_stored_spec(spec: ServiceSpec, default_network: NetworkId) -> ServiceSpec:
+    """Return a native process's spec as ``with_confinement`` would have produced it.
+
+    The result has no attachments, because a confined process reaches its databases at other addresses.
+    """
+    spec, stack = without_attachments(spec), spec.annotations.labels[STACK_LABEL]
+    use = attach_to_network(spec.annotations.name.removeprefix(f"{stack}_"), build_default_network(stack, STACK_LABEL))
+    networks = spec.task.networks or (replace(use, target=default_network),)
+    container = replace(spec.task.container, isolation=CONFINED)
+    return replace(spec, task=replace(spec.task, container=container, networks=networks))
+
+
+async def keep_confinement(
+    context: Context, stack: str, restored: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
+) -> dict[str, ServiceSpec]:
+    """Return an earlier release's specs, confined if their services are now, so that operators keep their access."""
+    confined = {name for name, spec in current.items() if is_confined(spec.task)}
+    names = [x for x, spec in restored.items() if is_unconfined(spec) and (x in confined or x not in current)]
+    if not confined or not names:
+        return dict(restored)
+    default = build_default_network(stack, STACK_LABEL).name
+    network = next((x.id for x in await context.client.networks.list() if x.name == default), NetworkId(default))
+    changed = {name: confine_stored_spec(restored[name], network) for name in names}
+    errors.reject(problem for spec in changed.values() for problem in find_confinement_conflicts(spec))
+    return {**restored, **changed}
 
 
 def check_nodes_can_confine(file: StackFile, nodes: Collection[Node]) -> None:

@@ -19,6 +19,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
+from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
@@ -76,6 +77,8 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
         error.add_note(
             f"as an admin, review `swarmctl env ls {app}`, and then set or unset these variables in one command"
         )
+        if is_unconfined(spec):
+            error.add_note(f"to let operators change the application, an admin runs {format_share_command(app)}")
         raise error
     # Setting this variable must not replace the tasks, which still have the data that the next deployment copies.
     return with_app_variables(spec, {x: value for x, value in variables.environment.items() if x != PERSISTENT_PATHS})

@@ -623,7 +623,7 @@ PLANTED = (
     ),
     Planted(
         description="`swarmctl run` doesn't wait for the removal of its one-off service",
-        file="services/features/applications/workflows/one_off.py",
+        file="services/operations/one_off_tasks.py",
         before="await client.services.remove(service.id)",
         after="client.services.remove(service.id)",
         units=("tests/shell/cli/test_swarmctl_runner.py",),

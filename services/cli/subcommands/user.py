@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -21,9 +22,11 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.client.credential import Credential, describe_permissions, encode_credential, save_credential
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, UserRole
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.operations.context import fetch_cluster_time
 
@@ -93,6 +96,19 @@ def check_writable(file: Path) -> None:
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
     create = partial(context.client.users.create, flags.name, UserRole(flags.role), stacks=flags.stack)
     await _issue_credential(context, flags, lambda ttl_s: create(ttl_s=ttl_s))
+    await _warn_about_unshared_apps(context, flags.name, UserRole(flags.role), flags.stack)
+
+
+async def _warn_about_unshared_apps(context: Context, name: str, role: UserRole, stacks: Sequence[str]) -> None:
+    if role is not UserRole.OPERATOR:
+        return
+    with suppress(SwarmError):  # The user is stored, so the command has succeeded.
+        for app in list_unshared_apps(await context.client.services.list()):
+            if not stacks or matches_any_stack(app, stacks):
+                context.output.print_to_stderr(
+                    f"warning: only admins can change application {app}; to let {name} deploy it, run "
+                    f"{format_share_command(app)}"
+                )
 
 
 async def _renew_user(context: Context, flags: argparse.Namespace) -> None:
@@ -108,6 +124,7 @@ async def _update_user(context: Context, flags: argparse.Namespace) -> None:
     role, stacks = UserRole(flags.role) if flags.role else None, () if flags.all_stacks else flags.stack or None
     user = await context.client.users.update(flags.name, role=role, stacks=stacks)
     context.output.print_line(f"{user.name} is now {describe_permissions(user.role, user.stacks)}")
+    await _warn_about_unshared_apps(context, user.name, user.role, user.stacks)
 
 
 async def _issue_credential(

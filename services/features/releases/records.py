@@ -108,6 +108,15 @@ class HintScope(Value, frozen=True, kw_only=True):
         return "swarmctl deploy" if self.has_default_name else f"swarmctl deploy --name {app}"
 
 
+class Sharing(Value, frozen=True, kw_only=True):
+    """The changes that give operators control of a stack. The leader applies them when an admin's release succeeds."""
+
+    jobs: tuple[ReleaseStep, ...] = ()
+    """The updates of one-time jobs, which don't run again."""
+    objects: tuple[str, ...] = ()
+    """The IDs of the secrets and networks without a stack that are shared with this one."""
+
+
 class ReleasePlan(Value, frozen=True, kw_only=True):
     """Everything that is needed to apply, verify, and roll back a release."""
 
@@ -166,6 +175,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     is_dirty: bool = False
     notices: tuple[int, ...] = ()
     """The checksums of the lines that the next deployment doesn't repeat."""
+    sharing: Sharing | None = None
 
     @property
     def has_chosen_path(self) -> bool:

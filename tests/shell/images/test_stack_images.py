@@ -87,6 +87,13 @@ def test_operator_can_upload_images_only_to_own_stacks() -> None:
     assert "read-only" in denial(store_command("take", "site"), STORE, user=replace(CI, role=UserRole.VIEWER))
 
 
+def test_operator_can_copy_images_only_between_own_stacks() -> None:
+    assert not denial(store_command("copy", "pr-7", OWN_APP), STORE, user=CI)
+    for stack, image in ("shop", OWN_APP), ("site", f"127.0.0.1:4252/shop/web:1@{DIGEST}"):
+        assert "only to the images of" in denial(store_command("copy", stack, image), STORE, user=CI)
+    assert "only admins" in denial(store_command("copy", "site", f"127.0.0.1:4250/web:1@{DIGEST}"), STORE, user=CI)
+
+
 @pytest.mark.parametrize(
     "args",
     [

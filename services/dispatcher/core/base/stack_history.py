@@ -43,6 +43,10 @@ class StackHistory:
         """Return specs with the registry logins of the services that an operator's rollback may create again."""
         return ()
 
+    def list_admin_images(self, view: StoreView, stack: str) -> Collection[str]:
+        """Return the images of the applications that admins have released in a stack, which its operators can restore."""
+        return ()
+
     def find_rollback_configs(self, view: StoreView, stack: str) -> Collection[str] | None:
         """Return the IDs of the config versions that a running rollback restores, or None if no rollback is running."""
         return None

@@ -52,6 +52,8 @@ from swarmbus.kit.model.objects import (
     get_stack_name,
 )
 from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name
+from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.security.host_volumes import reports_host_volumes
@@ -209,7 +211,7 @@ class PermissionCheck:
                 before = old.spec if isinstance(old, Service) else None
                 problems = dict.fromkeys(self._scope.find_problems(Claims(new.spec), Claims(before or _NO_SPEC)))
                 reject(() if problems and self._is_restored(new.spec, before) else problems)
-        _deny_first(self._user, self._judge_change(old, new))
+        self._deny_first(self._user, self._judge_change(old, new), old or new)
 
     def authorize_exec(self, request: OpenExec) -> OpenExec:
         """Return the exec request to run. Anything but reading resource usage counts as a write to the service."""
@@ -232,7 +234,7 @@ class PermissionCheck:
             raise NotFound(f"task {request.task_id!r} not found")
         self._check_task_in_scope(task)
         if not isinstance(request.act, Measure):
-            _deny_first(user, self._judge_task_access(version))
+            self._deny_first(user, self._judge_task_access(version), state.services.get(task.service_id))
         return request
 
     def can_read_log(self, service_id: ServiceId) -> bool:
@@ -252,6 +254,16 @@ class PermissionCheck:
     @cached_property
     def _scope(self) -> StackIsolation | None:
         return StackIsolation(self._user, self._state) if self._user is not None and self._user.stacks else None
+
+    def _deny_first(self, user: User, reasons: Iterator[str], subject: Object | None) -> None:
+        if not (reason := next(filter(None, reasons), "")):
+            return
+        remedy = "ask an admin"
+        if isinstance(subject, Service | Secret | Config) and not is_retained(subject.spec.annotations):
+            stack = get_stack_name(subject)
+            if stack in list_unshared_apps(self._state.services.values()):
+                remedy += f" to run {format_share_command(stack)}"
+        raise PermissionDenied(f"{reason}: {user.name} is an operator, {remedy}")
 
     def _check_task_in_scope(self, task: Task) -> None:
         stacks, service = () if self._user is None else self._user.stacks, self._state.services.get(task.service_id)
@@ -415,11 +427,6 @@ class PermissionCheck:
 def _check_can_write(user: User) -> None:
     if user.role is UserRole.VIEWER:
         raise PermissionDenied(f"{user.name} has read-only access: ask an admin for the role {UserRole.OPERATOR}")
-
-
-def _deny_first(user: User, reasons: Iterator[str]) -> None:
-    if reason := next(filter(None, reasons), ""):
-        raise PermissionDenied(f"{reason}: {user.name} is an operator, ask an admin")
 
 
 def _judge_secret(secret: Secret, *, is_new: bool) -> Iterator[str]:

@@ -7,7 +7,7 @@ Invariants:
 
 - The command is rebuilt from validated parts, so nothing else in the user's request reaches the task.
 - A user who is limited to stacks can refer only to those stacks' part of the store, and to the images that their
-  services already have.
+  services already have or had in an admin's release.
 """
 
 from __future__ import annotations

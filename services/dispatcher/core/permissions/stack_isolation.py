@@ -10,9 +10,10 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import cached_property
 
+from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.permissions.dns_names import NeighborNames, find_dns_name_conflicts
 from swarmbus.dispatcher.core.permissions.images import collect_images, find_foreign_images, list_service_images
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
@@ -24,7 +25,7 @@ from swarmbus.kit.model.security.claims import Claims, Reference
 from swarmbus.kit.model.security.stack_ownership import Owned, StackObjects, StackOwnership, build_not_found_problem
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.workloads.stack_expiry import ANY_SLOT, VOLUMES
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
@@ -43,6 +44,7 @@ class StackIsolation(StackOwnership):
         super().__init__(user, objects)
         self._state = state
         self._neighbors: dict[str, NeighborNames] = {}
+        self._admin_images: dict[str, Collection[str]] = {}
 
     def check_change(self, old: Owned | None, new: Owned | None) -> None:
         """Reject the creation, update, or removal of an object if it affects other stacks, apart from a spec's claims."""
@@ -77,8 +79,15 @@ class StackIsolation(StackOwnership):
                 yield Problem(path="endpoint.ports", reason=f"a service outside your stacks {reason}", hint=hint)
         if spec.task.driver != "fake":  # The fake driver doesn't pull or run its image.
             images = sorted(set(list_service_images(spec)) - self._own_images)
-            yield from find_foreign_images(self.user, images, self.inventory.services)
+            for problem in find_foreign_images(self.user, images, self.inventory.services):
+                if problem.value not in self._list_admin_images(stack):
+                    yield problem
         yield from _find_admin_settings(spec, before)
+
+    def _list_admin_images(self, stack: str) -> Collection[str]:
+        if stack not in self._admin_images and matches_any_stack(stack, self.user.stacks):
+            self._admin_images[stack] = get_stack_history().list_admin_images(self._state, stack)
+        return self._admin_images.get(stack, ())
 
     def _find_reference_problems(self, claims: Claims, granted: Claims, stack: str) -> Iterator[Problem]:
         spec, before = claims.spec, granted.spec

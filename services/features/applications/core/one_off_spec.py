@@ -25,11 +25,10 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_requested_pinning, get_volume_key
 from swarmbus.kit.model.validation.secret_variables import select_secret_variables_label
-from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
+from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND, ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.persistent_paths import prefix_links, split_links
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
 
-IDLE_COMMAND: Final = ("sleep", str(2**31 - 1))
 _PORT_TEMPLATE: Final = re.compile(r'\{\{-?\s*\.Task\.Port(?:\s+"([^"]*)")?\s*-?\}\}')
 
 

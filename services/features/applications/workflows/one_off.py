@@ -5,37 +5,31 @@ The command starts only after the exec session is open, so no output is lost, an
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Final
+from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
 from swarmbus.client.task_exec import ExecSession
-from swarmbus.features.applications.core.one_off_spec import IDLE_COMMAND, build_one_off_command, build_one_off_spec
+from swarmbus.features.applications.core.one_off_spec import build_one_off_command, build_one_off_spec
 from swarmbus.features.applications.detection.procfile import WEB
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
-from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
+from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.progress import Stage
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.one_off_tasks import open_one_off_task
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import add_variables, fetch_variables
-
-PROGRESS_DELAY_S: Final = 3.0
-"""If the task takes longer than this to start, the reason is reported."""
 
 
 @asynccontextmanager
@@ -45,6 +39,10 @@ async def open_one_off_command(
     """Start a one-off task, and yield the session of the command in it. The task is removed when the context exits."""
     client = context.client
     source = choose_source_service(app, await list_stack_services(context, app), process)
+    if is_unconfined(source.spec) and await context.is_operator():
+        raise PermissionDenied(
+            f"service {source.name} has host access: ask an admin to run {format_share_command(app)}"
+        )
     if is_app_process(source.spec):
         variables = await fetch_variables(client, app)
         admin_only = await fetch_admin_only(context, [source.spec]) if variables.unapproved else HOST_ACCESS_ONLY
@@ -69,18 +67,6 @@ async def plan_one_off_task(context: Context, app: str, source: Service) -> Serv
     return build_one_off_spec(source, name, volumes, [each.node_id for each in running if each.node_id])
 
 
-@asynccontextmanager
-async def open_one_off_task(context: Context, spec: ServiceSpec) -> AsyncIterator[TaskId]:
-    client = context.client
-    service = await client.services.create(spec)
-    try:
-        yield await _wait_until_running(context, service)
-    finally:
-        # Ignore errors, because the leader also removes the service. It usually has by now.
-        with suppress(SwarmError):
-            await client.services.remove(service.id)
-
-
 def choose_source_service(app: str, services: Sequence[Service], process: str) -> Service:
     """Return the service that a one-off task is copied from: the named one, or else preferably the web process."""
     if not services:
@@ -99,33 +85,3 @@ def choose_source_service(app: str, services: Sequence[Service], process: str) -
     # Prefer the web process, and choose a one-time job last, because such a job keeps the failed version after a failed
     # deployment or a rollback.
     return min(candidates, key=lambda each: (each.name != f"{app}_{WEB}", is_unscheduled_job(each.spec), each.name))
-
-
-async def _wait_until_running(context: Context, service: Service) -> TaskId:
-    reason = ""
-    notes: tuple[str, ...] = ()
-
-    def report_delay() -> None:
-        context.output.print_to_stderr(f"starting {service.name}" + (reason and f": {reason}"))
-
-    timer = asyncio.get_running_loop().call_later(PROGRESS_DELAY_S, report_delay)
-    try:
-        async with asyncio.timeout(START_TIMEOUT_S), aclosing(context.client.services.progress(service.id)) as steps:
-            async for progress in steps:
-                for slot in progress.slots:
-                    if slot.state is TaskState.RUNNING:
-                        return slot.task_id
-                    reason = slot.reason
-                if progress.ended:
-                    notes = progress.notes
-                    reason = reason or (progress.message if progress.stage is Stage.FAILED else "the task exited")
-    except TimeoutError:
-        raise DeadlineExceeded(f"the one-off task did not start within {START_TIMEOUT_S:g} s: {reason}") from None
-    finally:
-        timer.cancel()
-    error = FailedPrecondition(f"the one-off task did not start, so the command did not run: {reason}")
-    for note in notes[:1]:  # The others refer to the service, which is about to be removed.
-        error.add_note(note)
-    if IDLE_COMMAND[0] in reason:
-        error.add_note(f"a one-off task requires the program `{IDLE_COMMAND[0]}` in the image")
-    raise error

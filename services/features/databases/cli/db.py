@@ -28,8 +28,9 @@ from swarmbus.features.databases.cli.administration import add_name_argument, ad
 from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.core.logins import parse_access
 from swarmbus.features.databases.records import APP_ROLE, HISTORY_DAYS, Database
-from swarmbus.features.databases.task_contract import PROGRAM, Program
+from swarmbus.features.databases.task_contract import Program
 from swarmbus.features.databases.workflows import availability, lifecycle, management, remote_backup, removal
+from swarmbus.features.databases.workflows.console import open_console
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.operations import check_idle
 from swarmbus.features.databases.workflows.status import fetch_statuses
@@ -303,13 +304,13 @@ async def _connect(context: Context, flags: argparse.Namespace) -> int:
     name, *arguments = flags.words
     if flags.dashed is not None:
         arguments += ("--", *flags.dashed) if arguments else flags.dashed
-    server = await lifecycle.find_server_task(context, await lifecycle.get_database(context, name))
     terminal = sys.stdin.isatty() and sys.stdout.isatty()
     env = parse_command_env(context, [], terminal=terminal)
-    act = RunCommand(argv=(*PROGRAM, Program.SQL.value, *arguments), env=env, terminal=terminal, input=True)
-    async with context.client.exec.open(server.id, act) as session:
-        await relay_session(session, with_input=True, terminal=terminal)
-        return get_command_exit_code(context, session)
+    async with open_console(context, name) as (task_id, command):
+        act = RunCommand(argv=(*command, *arguments), env=env, terminal=terminal, input=True)
+        async with context.client.exec.open(task_id, act) as session:
+            await relay_session(session, with_input=True, terminal=terminal)
+            return get_command_exit_code(context, session)
 
 
 async def _back_up(context: Context, flags: argparse.Namespace) -> None:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from swarmbus.features.databases.core import attaching
 from swarmbus.features.databases.core.attaching import Catalog, StackAttachments, list_attached_databases
 from swarmbus.features.databases.core.declarations import NOUN, choose_prefix, parse_prefix
+from swarmbus.features.databases.core.definitions import get_app_secret_name
 from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
@@ -26,7 +27,7 @@ from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import SHARED_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.admin_only import fetch_admin_only
@@ -153,6 +154,12 @@ async def detach_database(context: Context, name: str, app: str, *, deployment: 
     is_released = await _change_requests(context, target.stack, f"db detach {name}", find_changes, deployment)
     if any(each.is_declared for each in links):
         context.output.print_to_stderr(f"warning: the services whose depends_on has {name} stay attached to it")
+    for secret in await context.client.secrets.list(Filters(names=(get_app_secret_name(name),))):
+        if not secret.superseded_by and app in get_allowed_stack_patterns(secret.spec.annotations.labels):
+            context.output.print_to_stderr(
+                f"warning: the operators of {app} can still read the password of {name}; to stop sharing it, run "
+                f"`swarmctl secret update --label-rm {SHARED_LABEL} {secret.name}`, and `swarmctl db rotate {name}`"
+            )
     return is_released
 
 

@@ -29,6 +29,7 @@ from swarmbus.features.releases.core.plan_validation import (
     validate_plan,
     without_known_logins,
 )
+from swarmbus.features.releases.core.sharing import finish_sharing, with_shared_origin
 from swarmbus.features.releases.messages import (
     PACKED_PLAN_BYTES_MAX,
     ReleaseReply,
@@ -149,7 +150,7 @@ def start_release(
     if baseline := _build_baseline(state, plan, record, earlier, operator):
         record = replace(record, release=replace(record.release, number=release.number + 1))
         earlier, created = [*earlier, baseline], [baseline]
-    created.append(_with_author(state, record, plan, earlier, operator))
+    created.append(_with_author(state, with_shared_origin(record, plan, earlier), plan, earlier, operator))
     resources, expired = (
         list(map(encode_release, created)),
         _select_expired(earlier, is_partial=record.release.is_partial),
@@ -415,7 +416,7 @@ def update_status(state: StoreState, release_id: ResourceId, status: ReleaseStat
             release=replace(release, one_time=tuple(sorted(one_time))),
             config_ids=tuple(each for each in record.config_ids if each in used),
         )
-    return (build_update_op(replace(resource, spec=encode_release(record).spec)),)
+    return build_update_op(replace(resource, spec=encode_release(record).spec)), *finish_sharing(state, record, now)
 
 
 def _end_release(record: ReleaseRecord, reason: str) -> ReleaseStatus:

@@ -7,10 +7,17 @@ from functools import partial
 
 from swarmbus.dispatcher.core.base.stack_history import PortKey, RemovedService, StackHistory
 from swarmbus.features.releases.core.remedies import find_rollback_command, list_active_releases, list_stack_releases
-from swarmbus.features.releases.records import ReleaseRecord, ReleaseState, decode_releases, is_active_release
+from swarmbus.features.releases.records import (
+    ReleaseRecord,
+    ReleaseState,
+    decode_releases,
+    get_release_stack,
+    is_active_release,
+)
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import Remedy
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.state.view import StoreView
 
 
@@ -34,6 +41,12 @@ class ReleaseHistory(StackHistory):
 
     def list_removed_logins(self, view: StoreView, stack: str) -> list[ServiceSpec]:
         return [each for record in list_active_releases(view, stack) for each in record.removed_logins]
+
+    def list_admin_images(self, view: StoreView, stack: str) -> set[str]:
+        records = decode_releases(each for each in view.resources.values() if get_release_stack(each) == stack)
+        specs = (spec for each in records if each.author is None for spec in each.unpack_plan().specs.values())
+        # An admin's release can repeat an operator's spec, and the fake driver's images are never checked.
+        return {each.task.container.image for each in specs if is_app_process(each) and each.task.driver != "fake"}
 
     def find_rollback_configs(self, view: StoreView, stack: str) -> set[str] | None:
         active = list_active_releases(view, stack)

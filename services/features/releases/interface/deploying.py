@@ -10,6 +10,7 @@ from swarmbus.features.releases.workflows.deploying.process_changes import (
     plan_process_changes,
     release_process_changes,
 )
+from swarmbus.features.releases.workflows.deploying.sharing import release_sharing
 from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 
@@ -26,4 +27,5 @@ __all__ = [
     "release_build",
     "release_changes",
     "release_process_changes",
+    "release_sharing",
 ]

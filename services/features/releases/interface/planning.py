@@ -10,6 +10,7 @@ from swarmbus.features.releases.workflows.planning.providers import (
     ProviderPlan,
     StackState,
     load_setup_provider,
+    restore_attachments,
 )
 from swarmbus.features.releases.workflows.stack.last_applied import follow_fingerprint
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
@@ -28,4 +29,5 @@ __all__ = [
     "follow_fingerprint",
     "list_stopped_processes",
     "load_setup_provider",
+    "restore_attachments",
 ]

@@ -12,6 +12,7 @@ from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec
 
 ONE_OFF_LABEL: Final = "swarmbus.run"
 """The label of a one-off service. Its value is the name of the service that it was copied from."""
+IDLE_COMMAND: Final = ("sleep", str(2**31 - 1))
 START_TIMEOUT_S: Final = 900.0
 """How long a node can take to start a one-off task, which includes downloading its image."""
 

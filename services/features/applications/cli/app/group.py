@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.cli.app import domain, files, info, processes, promote
+from swarmbus.features.applications.cli.app import domain, files, info, processes, promote, share
 
 COMMANDS = (
     *info.COMMANDS,
     *processes.COMMANDS,
     *domain.COMMANDS,
     *promote.COMMANDS,
+    *share.COMMANDS,
     *files.COMMANDS,
 )

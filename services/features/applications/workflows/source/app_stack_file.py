@@ -191,7 +191,7 @@ def _get_current_scaling(
     for service in existing:
         spec = service.spec
         # An operator may have written the metric commands, so they must not gain a native process's host access.
-        if spec.metrics and is_native and not task_host_access(spec.task):
+        if spec.metrics and is_native and not is_confined(spec.task) and not task_host_access(spec.task):
             warning = f"warning: the metrics of {service.name} are not kept, because it gains access to its host"
             context.output.print_to_stderr(warning)
             spec = replace(spec, metrics={})

@@ -13,8 +13,10 @@ from typing import IO, ClassVar, NamedTuple, Protocol, Self, TextIO
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.records import HintScope
+from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.security.app_sharing import format_share_command
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.health_summary import format_count
@@ -136,6 +138,11 @@ async def build_and_push(
             folders.setdefault(build, []).append(service)
     images: dict[str, tuple[str, RegistryImage]] = {}
     for key, services in folders.items():
+        if not programs[key].stack and await context.is_operator():
+            command = format_share_command(specs[0].annotations.labels[STACK_LABEL])
+            raise PermissionDenied(
+                f"only admins can deploy an unconfined native process: ask an admin to run {command}"
+            )
         images |= dict.fromkeys(services, await _upload_app(context, programs[key], builds[services[0]].image))
     for options, services in users.items():
         names = [builds[service].image for service in services]

@@ -54,6 +54,7 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
+from swarmbus.operations.confinement import keep_confinement
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
 from swarmbus.operations.variables_record import add_settings, add_variables, fetch_variables
@@ -189,6 +190,7 @@ async def _plan_restore(
     variables = await fetch_variables(context.client, target.stack)
     lasting = {name: spec for name, spec in target.specs.items() if name not in found.one_time}
     recorded = {name: spec for name, spec in lasting.items() if name not in found.untouched}
+    recorded = await keep_confinement(context, target.stack, recorded, current)
     admin_only = await fetch_admin_only(context, recorded.values())
     advice = _format_redeploy_hint(number, target)
     untrusted = _find_untrusted(admin_only, recorded, current, payloads)

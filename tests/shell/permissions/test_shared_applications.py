@@ -1,0 +1,149 @@
+"""Tests what ``swarmctl app share`` gives to operators, and what it rejects."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.client.images import with_image
+from swarmbus.features.applications.workflows import sharing
+from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, load_stack
+from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.images.push import build_image_store_spec
+from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
+from tests.shell.releases.test_rollback_permissions import with_label
+from tests.shell.releases.test_stack_rollback import deploy, roll_back
+
+__all__ = ["run"]
+
+
+@pytest.fixture
+def capable_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def copy_image(_: Context, image: str, stack: str) -> str:
+        return image.replace(":4250/", f":4252/{stack}/")
+
+    monkeypatch.setattr(sharing, "copy_image_to_stack", copy_image)
+    monkeypatch.setattr("swarmbus.operations.confinement._describe_missing_support", lambda _: "")
+
+
+def name_image(version: int) -> str:
+    return f"127.0.0.1:4250/blog-web:{version}@sha256:{str(version) * 64}"
+
+
+def create_deployment(blog: Blog, **options: Any) -> Deployment:
+    settings = DeployOptions(name="blog", watch_s=0, resolve_image="never", **options)
+    return Deployment(Context(blog.client, CallbackReporter(None)), settings, DeploymentObserver())
+
+
+async def deploy_app(blog: Blog, version: int = 1, file: dict[str, Any] | None = None, **keys: Any) -> None:
+    """Deploy a native process as if its directory had been uploaded."""
+    settings, deployment = {**QUICK, "replicas": 0, "labels": {PROGRAM: "here"}}, create_deployment(blog)
+    text = render(file, web={"x-driver": "process", "command": "./run", "deploy": settings, **keys})
+    stack = await load_stack(deployment.context, [("stack.yaml", text)], deployment.options)
+    await deployment.run(replace(stack, services=(with_image(stack.services[0], name_image(version), ()),)))
+
+
+async def share(blog: Blog, **options: Any) -> bool:
+    return await sharing.share_app(create_deployment(blog, **options), "blog")
+
+
+async def change_as_operator(blog: Blog) -> None:
+    with acting_as("ana"):
+        await blog.client.services.update("blog_web", lambda spec: with_label(spec, "by", "ana"))
+
+
+@pytest.mark.usefixtures("capable_nodes")
+def test_leader_finishes_sharing_without_client(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy_app(blog)
+        with pytest.raises(PermissionDenied, match="swarmctl app share blog"):
+            await change_as_operator(blog)
+        with acting_as("ana"), pytest.raises(PermissionDenied, match="only admins"):
+            await share(blog)
+        assert await share(blog, wait=False)
+        assert await blog.wait_for_outcome() is ReleaseState.SUCCEEDED
+        await change_as_operator(blog)
+        assert not await share(blog)
+
+    run(test)
+
+
+@pytest.mark.usefixtures("capable_nodes")
+def test_rollback_after_sharing_restores_earlier_code_confined(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.client.services.create(build_image_store_spec())
+        for version in range(1, 6):
+            await deploy_app(blog, version)
+        await share(blog)
+        await roll_back(blog)
+        assert (blog.images()["web"], is_confined(blog.spec("web").task)) == (name_image(4), True)
+        with acting_as("ana"):
+            await roll_back(blog, "1")
+            assert (blog.images()["web"], is_confined(blog.spec("web").task)) == (name_image(1), True)
+            with pytest.raises(InvalidArgument, match="not an image of your stacks"):
+                await blog.client.services.update("blog_web", lambda spec: with_image(spec, name_image(9), ()))
+
+    run(test)
+
+
+@pytest.mark.usefixtures("capable_nodes")
+@pytest.mark.parametrize(
+    ("keys", "reason"),
+    [
+        ({"volumes": ["/srv:/srv"]}, "bind mount"),
+        ({"user": "root"}, "user"),
+        ({"isolation": "none"}, "isolation: none"),
+        ({"secrets": ["shop_key"]}, "shop_key"),
+        ({"secrets": ["backup-key"]}, "system secret backup-key"),
+        ({"volumes": ["shop_data:/data"]}, "shop_data"),
+        ({"environment": {"QUEUE": "amqp://a:b@localhost/"}}, "loopback address in QUEUE"),
+        ({"x-driver": "docker", "image": "web", "cap_add": ["SYS_ADMIN"]}, "host access"),
+    ],
+)
+def test_sharing_changes_nothing_when_operators_cannot_have_setting(
+    run: Any, keys: dict[str, Any], reason: str
+) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.client.secrets.create(SecretSpec(annotations=Annotations(name="backup-key"), data=b"x"))
+        external = {"external": True}
+        file = {"secrets": dict.fromkeys(keys.get("secrets", ()), external), "volumes": {"shop_data": external}}
+        await deploy_app(blog, 1, file, **keys)
+        before = blog.spec("web"), set(blog.state.networks), await blog.outcomes()
+        with pytest.raises(FailedPrecondition, match=f"cannot share blog: .*{reason}"):
+            await share(blog)
+        assert (blog.spec("web"), set(blog.state.networks), await blog.outcomes()) == before
+
+    run(test)
+
+
+def test_sharing_is_rejected_when_no_node_can_confine(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy_app(blog)
+        with pytest.raises(FailedPrecondition, match="no node can do that"):
+            await share(blog)
+        assert len(await blog.outcomes()) == 1
+
+    run(test)
+
+
+def test_leader_ignores_sharing_in_operators_release(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, render(web="v1"))
+        web, secret = blog.state.find_service_by_name("blog_web"), blog.state.secrets["Secret"]
+        step = ReleaseStep(verb=PlanAction.LEAVE, name=web.name, service_id=web.id, old=web.spec, spec=web.spec)
+        with acting_as("ana"):
+            await blog.client.releases.start(
+                ReleasePlan(stack="blog", steps=(step,), watch_s=0, sharing=Sharing(objects=(secret.id,)))
+            )
+        assert await blog.wait_for_outcome() is ReleaseState.SUCCEEDED
+        assert blog.state.secrets[secret.id] == secret
+
+    run(test)
