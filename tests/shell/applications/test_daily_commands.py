@@ -69,6 +69,7 @@ def test_directory_selects_application_only_when_unambiguous(
     for directory in tmp_path / "shop", tmp_path / "shop/blog", clone(tmp_path / "checkout", "shop"):
         monkeypatch.chdir(directory)
         assert swarmctl("app info -f {{.Name}}") == "shop\n"
+    assert "swarmctl deploy --name shop" in swarmctl("deploy --dry-run", 2)
     deploy("staging", "shop")
     assert "shop, staging" in swarmctl("env set A=1", 1)
     monkeypatch.chdir(clone(tmp_path / "other/shop", "other"))

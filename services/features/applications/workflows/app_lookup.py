@@ -95,6 +95,17 @@ async def find_directory_app(context: Context, directory: Path = Path()) -> str:
     return ""
 
 
+async def warn_about_related_apps(context: Context, directory: Path) -> None:
+    """Warn that a clone with another name deploys a second application. That is allowed, as for staging."""
+    declared, origin, _ = await asyncio.to_thread(_inspect_directory, directory)
+    name, origins = declared or default_stack_name(directory), await fetch_app_origins(context)
+    if name and name not in origins and (related := await list_related_apps(context, origins, origin)):
+        context.output.print_to_stderr(
+            f"warning: this source is already deployed as {', '.join(related)}, but this directory has another name\n"
+            f"  hint: to update that application, run `swarmctl deploy --name {related[0]}`"
+        )
+
+
 async def fetch_app_origins(context: Context) -> dict[str, str]:
     apps = await list_processes_by_app(context)
     return {name: processes[0].spec.annotations.labels[PROGRAM] for name, processes in apps.items()}

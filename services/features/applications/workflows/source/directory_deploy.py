@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.detection.procfile import collect_command_warnings
 from swarmbus.features.applications.detection.production_checks import warn_about_missing_services
-from swarmbus.features.applications.workflows.app_lookup import fetch_app_origins, list_related_apps
 from swarmbus.features.applications.workflows.checks.migration_check import list_migration_warnings
 from swarmbus.features.applications.workflows.data.persistent_paths import (
     add_persistent_paths,
@@ -139,8 +138,6 @@ async def _load_app(
     file = replace(file, used_variables=found.used_variables)
     existing = await list_stack_services(context, file.name)
     file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)
-    if not existing and not options.name and options.ttl is None:
-        await _warn_about_related_apps(context, directory, file.name)
     own = _list_variable_names(file)
     file = await apply_app_manifest(context, directory, file, existing, has_stack_file=not found.programs)
     missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
@@ -158,16 +155,6 @@ async def _load_app(
     commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
     settings = settings._replace(commit=commit, commit_message=message, is_dirty=is_dirty)
     return LoadedApp(file, settings, found.programs, _list_variable_names(file) - own)
-
-
-async def _warn_about_related_apps(context: Context, directory: Path, name: str) -> None:
-    """A clone with another name deploys a second application, because it may be meant for staging."""
-    origin = await asyncio.to_thread(detect_app_origin, directory)
-    if related := await list_related_apps(context, await fetch_app_origins(context), origin):
-        context.output.print_to_stderr(
-            f"warning: {name} is a new application, although this source is deployed as {', '.join(related)}\n"
-            f"  hint: to update the existing one, run `swarmctl deploy --name {related[0]}`"
-        )
 
 
 def _list_variable_names(file: StackFile) -> frozenset[str]:
