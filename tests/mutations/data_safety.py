@@ -23,10 +23,10 @@ def _retained_files_bug(file: str, description: str, before: str, after: str, te
 
 DATA_SAFETY = (
     _retained_files_bug(
-        "core/written_files.py",
+        "shell/written_files/search.py",
         "empty databases evict one with rows",
-        "return -files.content_bytes,",
-        "return 0,",
+        " - content.count(0)",
+        "",
         "empty_databases_never_evict_one_with_rows",
     ),
     _retained_files_bug(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -17,6 +17,7 @@ JOURNAL_SUFFIXES: Final = ("-wal", "-journal", ".wal", "-shm")
 COPIES_MAX: Final = 50
 """The number of tasks of one service whose files are retained."""
 DEPENDENCIES: Final = frozenset({".next", ".venv", "dist-packages", "node_modules", "site-packages", "venv"})
+_PAGE_BYTES_MIN: Final = 512
 _CACHE: Final = re.compile(
     r"__pycache__|staticfiles|configstore|nextjs-nodejs|\.(npm|nuxt|pki|pm2|svelte-kit|turbo|vite|yarn|coverage)"
     r"|\.\w+_history|([\w.]*[._-])?cache(\.db|\.sqlite3?)?(-wal|-journal)?|.*(\.(pid|pyc|tsbuildinfo)|-shm)"
@@ -56,6 +57,17 @@ def is_database_directory(names: Collection[str]) -> bool:
     """Return whether files form one database: LevelDB (as in PouchDB), RocksDB, Badger, PGlite, or MongoDB."""
     is_leveldb = "CURRENT" in names and any(each.startswith("MANIFEST-") for each in names)
     return is_leveldb or any(each in names for each in ("KEYREGISTRY", "PG_VERSION", "WiredTiger"))
+
+
+def apply_sqlite_log(database: bytes, log: bytes) -> bytes:
+    """Return a SQLite database with the pages of its write-ahead log, which can have many versions of each."""
+    if (size := int.from_bytes(log[8:12])) < _PAGE_BYTES_MIN:
+        return database
+    pages = {1 + start // size: database[start : start + size] for start in range(0, len(database), size)}
+    for start in range(32, len(log), 24 + size):
+        if log[start + 8 : start + 16] == log[16:24]:  # A frame with another salt is from before a checkpoint.
+            pages[int.from_bytes(log[start : start + 4])] = log[start + 24 : start + 24 + size]
+    return b"".join(pages.values())
 
 
 def is_journal(name: str, names: Collection[str]) -> bool:
@@ -112,6 +124,7 @@ class RetainedRecord(Value, frozen=True, kw_only=True):
     files: WrittenFiles
     owner: Owner = Owner()
     disk_bytes: int = 0
+    lifetime_s: float = 0.0
     moves: tuple[str, ...] = ()
     """The IDs of the finished moves."""
 
@@ -130,10 +143,16 @@ def rank(files: WrittenFiles) -> tuple[int, float]:
     return -files.content_bytes, files.retained_at
 
 
-def select_excess(records: Iterable[RetainedRecord], bytes_max: int) -> Iterator[RetainedRecord]:
-    """Yield the records that don't fit. Stacks take turns, and each one starts with its most valuable files."""
+def select_excess(records: Collection[RetainedRecord], bytes_max: int) -> Iterator[RetainedRecord]:
+    """Yield the records that don't fit. Stacks take turns, and each one starts with its most valuable files.
+
+    Those include the files of each service's longest task, which the logs of a crash loop could otherwise outweigh.
+    """
+    longest = {
+        x.files.service_name: x.files.id for x in sorted(records, key=lambda x: (x.lifetime_s, x.files.content_bytes))
+    }
     by_stack, by_service, queue = Counter[str](), Counter[str](), []
-    for record in sorted(records, key=lambda each: rank(each.files)):
+    for record in sorted(records, key=lambda x: (longest[x.files.service_name] != x.files.id, rank(x.files))):
         by_service[record.files.service_name] += 1
         if record.disk_bytes > bytes_max or by_service[record.files.service_name] > COPIES_MAX:
             yield record

@@ -167,7 +167,11 @@ class AgentApp(DeferredReadinessMixin):
         return await self._image_stores.free_space_for_task(image, missing_bytes)
 
     def _list_stores(self) -> dict[str, SupportsCleanup]:
-        return {**self._drivers.get_caching_drivers(), "the image stores": self._image_stores}
+        return {
+            "exited tasks": self.tasks.files,
+            **self._drivers.get_caching_drivers(),
+            "the image stores": self._image_stores,
+        }
 
     def _list_storage_directories(self) -> tuple[str, ...]:
         return (str(self._settings.state_dir.absolute()), *self._drivers.get_storage_directories())

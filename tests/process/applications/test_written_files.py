@@ -59,7 +59,7 @@ def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
         assert "warning" not in app.swarmctl(*DEPLOY).stderr
 
 
-def test_first_setup_keeps_new_files_and_crash_keeps_later_ones(tmp_path: Path) -> None:
+def test_first_setup_keeps_new_files_and_node_retains_later_ones(tmp_path: Path) -> None:
     procfile = "release: echo migrated > schema.json\nworker: echo started >> .key; exec sleep 1000\n"
     with BridgedHosts(1) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
         node = swarm.node("n1")
@@ -75,6 +75,10 @@ def test_first_setup_keeps_new_files_and_crash_keeps_later_ones(tmp_path: Path) 
         wait_until(lambda: "app files restore" in run_swarmctl("-s", node.control_socket, "why").stdout, "the issue")
         run_restore(app, run_swarmctl("-s", node.control_socket, "why").stdout)
         assert app.swarmctl("exec", "shop_worker", "cat", "late.txt").stdout == "late\n"
+        app.swarmctl("exec", "shop_worker", "sh", "-c", "echo last > last.txt")
+        assert "deploy --setup" in app.swarmctl(*DEPLOY).stderr
+        assert "warning" not in app.swarmctl(*DEPLOY, "--setup").stderr
+        assert app.swarmctl("exec", "shop_worker", "cat", "last.txt").stdout == "last\n"
 
 
 @pytest.mark.docker

@@ -85,6 +85,13 @@ def test_search_finds_new_file_with_old_time(tmp_path: Path) -> None:
     assert format_paths(FileSearch(OwnFiles(directory=str(tmp_path), since=2)).paths) == "a.txt"
 
 
+def test_long_log_of_empty_database_counts_less_than_rows(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(create_database(tmp_path / "empty", 0) / "a.db")) as connection:
+        connection.executescript("pragma synchronous=0; pragma journal_mode=wal;" + "pragma user_version=1;" * 50)
+        (empty,), (used,) = search(tmp_path / "empty").paths, search(create_database(tmp_path / "used", 1)).paths
+    assert empty.content_bytes < used.content_bytes
+
+
 def test_links_are_never_followed(store: RetainedFileStore, tmp_path: Path) -> None:
     outside, task = write(tmp_path / "outside", "key"), write(tmp_path / "t1", "data/a")
     for link in (task / "link", task / "data/link", write(tmp_path / "volume", "") / "data"):

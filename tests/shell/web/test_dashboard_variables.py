@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from swarmbus.features.applications.workflows.data.unsaved_databases import UnsavedDatabase
 
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.kit.model.attachments import AttachmentRequest
@@ -98,12 +97,11 @@ def test_edits_are_rejected_when_variables_or_effects_changed_after_preview(site
 def test_edits_are_rejected_when_variables_change_just_before_write(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def search(context: Any, _: object) -> list[UnsavedDatabase]:
+    async def search(context: Any, *_: object, **__: object) -> None:
         await store(context.client, A="theirs")
-        return []
 
     body, _ = site.preview(A="mine")
-    monkeypatch.setattr(variable_edits, "search_services", search)
+    monkeypatch.setattr(variable_edits, "protect_files", search)
     assert site.send(PATH, body)[0] == 409
     assert read_stored().values == {"A": "theirs"}
 

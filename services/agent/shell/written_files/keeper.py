@@ -58,6 +58,7 @@ SEARCH_SHARE: Final = 0.005
 """Those searches take at most this fraction of the time."""
 EXPIRY_INTERVAL_S: Final = 3600.0
 _PATH_LENGTH_MAX: Final = 300
+_HEARTBEAT_PATHS_MAX: Final = 400
 
 
 class NodeTasks(Protocol):
@@ -79,7 +80,11 @@ def describe_task(task: Task, spec: SpecVersion, retained_at: float = 0.0) -> Re
         has_host_access=bool(HOST_ACCESS_ONLY.describe(ServiceSpec(annotations=spec.annotations, task=spec.task))),
     )
     secrets = frozenset(each.secret_name for each in spec.task.container.secrets)
-    return RetainedRecord(files=files, owner=Owner(service_id=task.service_id, secrets=secrets))
+    return RetainedRecord(
+        files=files,
+        owner=Owner(service_id=task.service_id, secrets=secrets),
+        lifetime_s=max(0.0, retained_at - task.meta.created_at),
+    )
 
 
 async def keep_files(
@@ -94,9 +99,11 @@ async def keep_files(
             return None
         search = await _search(files, spec)
         if whole or search.problem or any(each.is_file or each.content_bytes for each in search.paths):
-            paths = tuple(map(_sanitize_path, search.paths))
+            # A cleanup may have deleted the task's code since the first search, whose paths therefore stay.
+            found = record.files.paths or search.paths
+            paths = tuple(map(_sanitize_path, found))
             record = replace(record, files=replace(record.files, paths=paths, problem=search.problem))
-            await _run_to_end(partial(store.keep, record, files.directory, (*(x.path for x in search.paths), *whole)))
+            await _run_to_end(partial(store.keep, record, files.directory, (*(x.path for x in found), *whole)))
         return search
     finally:
         if isinstance(controller, api.SupportsFileExport):
@@ -190,7 +197,8 @@ class FileKeeper:
         for files in sorted((each for each in self._list_all() if each.paths or each.problem), key=rank):
             turns[key := (files.service_name, bool(files.retained_at))] += 1
             queue.append((turns[key], files))
-        return tuple(_shorten(x) for _, x in sorted(queue, key=lambda each: each[0])[:HEARTBEAT_DATABASE_TASKS_MAX])
+        queue = sorted(queue, key=lambda each: each[0])[:HEARTBEAT_DATABASE_TASKS_MAX]
+        return tuple(_shorten(files, min(PATHS_MAX, _HEARTBEAT_PATHS_MAX // len(queue))) for _, files in queue)
 
     def list_databases(self) -> tuple[UnsavedDatabases, ...]:
         """Return the SQLite files, which are all that a leader or a client of version 0.4.0 reads."""
@@ -203,6 +211,16 @@ class FileKeeper:
         return (searched | {key: each.files for key, each in self.store.records.items()}).values()
 
     # -- keeping --
+
+    async def free_storage(self, retention: api.Retention) -> None:
+        """Search the exited tasks before a cleanup deletes their code, without which any directory looks like data."""
+        for entry in [each for each in self._tasks.entries.values() if each.machine.status.state.terminal]:
+            await self._try_to_keep(entry)
+
+    async def measure_storage(self, retention: api.Retention) -> tuple[api.StorageUsage, ...]:
+        """Return the space of removed tasks. The files of the others are hard links, which their driver counts."""
+        used = sum(each.disk_bytes for key, each in self.store.records.items() if key not in self._tasks.entries)
+        return (api.StorageUsage(kind="task_files", path=str(self._volumes_dir.parent), used_bytes=used),) * bool(used)
 
     async def keep_before_removal(self, entry: ManagedTask) -> None:
         """Raises Temporary while another attempt may succeed."""
@@ -346,6 +364,12 @@ def _record_search(entry: ManagedTask, search: FileSearch, files: WrittenFiles) 
     entry.unsaved_databases = tuple(x for x in search.sqlite_files if PATH_PATTERN.fullmatch(x))[:DATABASES_MAX]
 
 
-def _shorten(files: WrittenFiles) -> WrittenFiles:
-    paths = sorted(files.paths, key=lambda each: each.path in files.superseded)[:PATHS_MAX]
-    return replace(files, paths=tuple(replace(each, path=each.path[:_PATH_LENGTH_MAX]) for each in paths))
+def _shorten(files: WrittenFiles, paths_max: int = PATHS_MAX) -> WrittenFiles:
+    paths = sorted(files.paths, key=lambda each: each.path in files.superseded)[:paths_max]
+    superseded = tuple(each.path[:_PATH_LENGTH_MAX] for each in paths if each.path in files.superseded)
+    return replace(
+        files,
+        superseded=superseded,
+        problem=files.problem[:_PATH_LENGTH_MAX],
+        paths=tuple(replace(each, path=each.path[:_PATH_LENGTH_MAX]) for each in paths),
+    )

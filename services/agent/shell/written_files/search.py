@@ -16,21 +16,20 @@ from swarmbus.kit.model.workloads.written_files import WrittenPath
 
 ENTRIES_MAX: Final = 500_000
 _HEAD_BYTES: Final = 32
-_MEASURED_BYTES: Final = 1 << 20
+_MEASURED_BYTES: Final = 8 << 20
 
 
 def measure_file(directory: int, name: str) -> tuple[bytes, int]:
-    """Return a file's first bytes, and its ``content_bytes`` together with those of its journals."""
+    """Return a file's first bytes, and its ``content_bytes``."""
     with open_file(directory, name) as file:
         head, size = file.read(_HEAD_BYTES), os.fstat(file.fileno()).st_size
         if not rules.is_database(name, head):
             return head, size
-        size -= file.read(_MEASURED_BYTES).count(0)
-    for suffix in ("-wal", ".wal"):
-        with suppress(OSError), open_file(directory, name + suffix) as log:
-            # A log repeats the database's pages, so the sum would overrate a new database.
-            size = max(size, os.fstat(log.fileno()).st_size - log.read(_MEASURED_BYTES).count(0))
-    return head, size
+        content = head + file.read(_MEASURED_BYTES)
+    size -= len(content)
+    with suppress(OSError), open_file(directory, f"{name}-wal") as log:
+        content = rules.apply_sqlite_log(content, log.read(_MEASURED_BYTES))
+    return head, size + len(content) - content.count(0)
 
 
 class FileSearch:
@@ -77,6 +76,8 @@ class FileSearch:
                 found = self._search(child, f"{summary.prefix}{name}/", names)
             is_database = rules.is_database_directory(names)
             summary.add_directory(found, is_changed=status.st_mtime > since, is_one_database=is_database)
+        elif stat.S_ISLNK(status.st_mode):  # The directory may exist only for the link of a persistent path.
+            summary.has_shipped_files = True
         elif stat.S_ISREG(status.st_mode):
             # An extracted or moved file can have an old time. In WAL mode, only a database's log may have changed.
             is_new = has_new_names and status.st_ctime > since and not rules.is_code(name)

@@ -426,10 +426,10 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     if not (services or others or retained or has_release) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
     has_retained = any(noun == "service" for noun, _ in retained)
-    if end is None:
-        has_retained |= any([await each.report_before_removal(context, services) for each in load_parts(TaskDataPart)])
+    parts = load_parts(TaskDataPart) if end is None else ()
+    has_files = any([await each.report_before_removal(context, services) for each in parts])
     keeps_variables = (end is None or has_retained) and await prepare_removal(
-        context, stack, services, has_retained=has_retained
+        context, stack, services, has_retained=has_retained or has_files
     )
     outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
     while has_release and not outcome:  # A release or its rollback can create services until it finishes.
@@ -453,7 +453,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     else:
         await _report_remaining_volumes(context, services, keepers)
     if keeps_variables and not outcome:
-        await retain_variables(context, stack, services)
+        await retain_variables(context, stack, services, has_files=has_files)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

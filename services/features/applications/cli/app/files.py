@@ -20,7 +20,12 @@ HEADER = ("ID", "SERVICE", "NODE", "STATUS", "BYTES", "PATHS")
 
 def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "action", nargs="?", choices=("ls", "restore"), default="ls", help="the operation (default: ls)"
+        "action",
+        nargs="?",
+        choices=("ls", "restore"),
+        default="ls",
+        metavar="ls|restore",
+        help="operation (default ls)",
     )
     parser.add_argument(
         "ids",

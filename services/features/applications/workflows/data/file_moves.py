@@ -34,6 +34,7 @@ from swarmbus.operations.local_volumes import list_local_volumes
 START_TIMEOUT_S: Final = 180.0
 MOVE_TIMEOUT_S: Final = 1800.0
 POLL_S: Final = 0.25
+_VERSIONS_MAX: Final = 3
 
 
 async def list_volumes(context: Context, app: str, entries: Sequence[str]) -> dict[str, LocalVolume]:
@@ -126,10 +127,15 @@ async def report_other_versions(
 ) -> list[TaskFiles]:
     """Report the versions that a move has replaced or left out, and return the current files."""
     known, found = {x.files.id: x.files.superseded for x in before}, await fetch_files(context, processes)
-    for files in (each.files for each in found):
+    lines = []
+    for files in (each.files for each in reversed(found)):
         new = set(files.superseded).difference(known.get(files.id, ()))
         if paths := [each for each in files.paths if each.path in new and each.content_bytes]:
-            context.output.print_to_stderr(
+            lines.append(
                 f"another version of {format_paths(paths)} is kept; to use it instead, run {suggest_restore([files])}"
             )
+    if lines[_VERSIONS_MAX:]:
+        lines[_VERSIONS_MAX:] = ["`swarmctl app files ls` lists the smaller versions"]
+    for line in lines:
+        context.output.print_to_stderr(line)
     return found

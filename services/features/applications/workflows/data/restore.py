@@ -11,12 +11,17 @@ from swarmbus.features.applications.workflows.data.persistent_paths import (
     get_restored_directory,
     parse_persistent_paths,
 )
-from swarmbus.features.applications.workflows.data.written_files import TaskFiles, fetch_files, report_retained
+from swarmbus.features.applications.workflows.data.written_files import (
+    TaskFiles,
+    fetch_files,
+    list_entries,
+    report_retained,
+)
 from swarmbus.features.releases.interface.deploying import list_lasting_processes
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, list_persistent_paths
+from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered, list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import FileMove, format_paths
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.context import Context
@@ -63,6 +68,24 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
     report_retained(context, [each for key, each in after.items() if key in stopped and not each.is_in_use])
 
 
+async def restore_absent_files(context: Context, app: str) -> None:
+    """Restore the files of the current services' earlier tasks, if that replaces nothing. A failure is a warning."""
+    processes = await list_app_processes(context, app)
+    found = [each for each in await fetch_files(context, processes) if not each.is_from_job]
+    deployed = [entry for each in processes for entry in list_persistent_paths(each.spec)]
+    present = (*deployed, *list_entries([each for each in found if each.is_in_use]))
+
+    def is_absent(entry: str) -> bool:
+        return bool(entry) and not is_covered(entry, present) and not any(is_covered(x, [entry]) for x in present)
+
+    stopped = (each for each in found if each.task and each.files.expires_at and each.files.missing_paths)
+    if ids := [x.files.id for x in stopped if all(is_absent(x.find_entry(path)) for path in x.files.paths)]:
+        try:
+            await restore_files(context, app, ids)
+        except FailedPrecondition as error:
+            context.output.print_to_stderr(f"warning: {error}")
+
+
 def _select_retained(app: str, found: Sequence[TaskFiles], ids: Sequence[str]) -> list[TaskFiles]:
     retained = {x.files.id: x for x in found if not x.is_in_use and x.files.is_restorable and x.files.paths}
     if unknown := [each for each in ids if each not in retained]:
@@ -107,12 +130,15 @@ def _plan_moves(
 ) -> tuple[list[str], dict[str, FileMove]]:
     """Return the entries for the files, and each service's move. The retained files come last."""
     entries, moves = list[str](), dict[str, FileMove]()
+    added = list_entries([*reversed(retained), *running])
     for source in (*running, *retained):
         assert source.service is not None, "the caller has chosen the service"
         move = moves.pop(source.service.name, FileMove())
         paths, is_container = dict(move.paths), source.service.spec.task.driver != "process"
         for written in source.files.paths:
-            if (entry := source.find_entry(written)) and entry.startswith("/") is is_container:
+            entry, deployed = source.find_entry(written), list_persistent_paths(source.service.spec)
+            is_allowed = written.has_database or is_covered(entry, (*deployed, *added))
+            if entry and is_allowed and entry.startswith("/") is is_container:
                 paths[written.path] = get_entry_path(entry)
                 entries.append(entry)
             elif source in retained:

@@ -7,13 +7,13 @@ version 0.4.0 reports only SQLite databases.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
+from swarmbus.features.applications.workflows.data.persistent_paths import ENTRIES_MAX, parse_persistent_paths
 from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.task_reports import SEARCH_DATABASES_COMMAND, SEARCH_FILES_COMMAND
@@ -23,6 +23,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads import written_files as model
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import WrittenFiles, WrittenPath, format_paths
 from swarmbus.operations.admin_only import select_most_trusted
 from swarmbus.operations.context import Context
@@ -30,6 +31,8 @@ from swarmbus.operations.stacks import list_app_processes
 from swarmbus.operations.variables_record import fetch_variables
 
 SEARCH_TIMEOUT_S: Final = 20.0
+ADDED_ENTRIES_MAX: Final = ENTRIES_MAX - 8
+"""Observed files leave some entries for databases and declared paths."""
 SEARCHES_MAX: Final = 16
 """The number of concurrent searches."""
 
@@ -121,8 +124,11 @@ async def _query(context: Context, task: Task, command: tuple[str, ...]) -> byte
     return b""
 
 
-def list_entries(found: Iterable[TaskFiles]) -> list[str]:
-    return list(dict.fromkeys(entry for x in found for path in x.files.paths if (entry := x.find_entry(path))))
+def list_entries(found: Sequence[TaskFiles]) -> list[str]:
+    """Return as many entries for these files as ``PERSISTENT_PATHS`` can still take."""
+    used = {entry for each in found if each.service for entry in list_persistent_paths(each.service.spec)}
+    entries = dict.fromkeys(entry for x in found for path in x.files.paths if (entry := x.find_entry(path)))
+    return list(entries)[: max(0, ADDED_ENTRIES_MAX - len(used))]
 
 
 async def select_trusted(context: Context, found: Sequence[TaskFiles], services: Sequence[Service]) -> list[TaskFiles]:

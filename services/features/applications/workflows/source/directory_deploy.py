@@ -19,6 +19,7 @@ from swarmbus.features.applications.workflows.data.persistent_paths import (
     extend_persistent_paths,
     store_persistent_paths,
 )
+from swarmbus.features.applications.workflows.data.restore import restore_absent_files
 from swarmbus.features.applications.workflows.data.written_files import (
     fetch_files,
     list_entries,
@@ -247,6 +248,8 @@ async def _keep_new_files(
         file = add_persistent_paths(replace(file, services=tuple(services), used_variables=used), entries)
         deployment.options = replace(options, follows=None)
         plan = await deployment.run(file, settings)
+    if deployment.is_complete:
+        await restore_absent_files(context, file.name)
     await report_files(context, file.name)
     return plan
 
