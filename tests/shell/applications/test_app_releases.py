@@ -11,6 +11,7 @@ from swarmbus import deploy_stack
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, restart_app, scale_app
+from swarmbus.features.releases.client import Releases
 from swarmbus.features.releases.core.control import list_records
 from swarmbus.features.releases.core.partial_releases import list_setting_targets
 from swarmbus.features.releases.records import RELEASES_MAX, ReleasePlan, ReleaseState
@@ -18,7 +19,7 @@ from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import NotFound, PermissionDenied
+from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
@@ -26,8 +27,14 @@ from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.releases.test_releases import HOST_ACCESS, LONG_S, QUICK, Blog, acting_as, render
-from tests.shell.releases.test_releases import run as run  # noqa: PLC0414 - a fixture
-from tests.support.waiting import eventually, scaled
+from tests.shell.releases.test_releases import run as run
+from tests.support.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def skip_task_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fake agent doesn't respond to requests for a task's files."""
+    monkeypatch.setattr("swarmbus.features.releases.workflows.deploying.task_data_part.load_parts", lambda _: ())
 
 
 def process(image: str, replicas: int = 1, **keys: Any) -> dict[str, Any]:
@@ -110,7 +117,7 @@ def test_leader_undoes_failed_change_without_client(run: Any, change: str) -> No
         await deploy(blog, process("v1"))
         await deploy(blog, process("v2"))
         await set_mode(blog, "a")
-        watched = command(blog, output := [], watch_s=LONG_S, timeout_s=scaled(1))
+        watched = command(blog, output := [], watch_s=LONG_S)
         client = asyncio.create_task(
             scale_app(watched, "blog", {"web": 2}) if change == "scale" else roll_back_stack(watched, "blog")
         )
@@ -187,6 +194,34 @@ def test_rollback_never_approves_values_from_operator_plan(run: Any, is_protecte
         stored = await fetch_variables(blog.client, "blog")
         assert stored.unapproved == stored.values.keys()
 
+    run(test)
+
+
+def test_rollback_undoes_variable_that_waits_for_deployment(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        await change_variables(command(blog), "blog", {"RELEASE_COMMAND": "false"})
+        await blog.roll_back()
+        assert await read_web(blog) == ("v1", None, 1)
+
+    run(test)
+
+
+def test_rollback_stores_variables_itself_for_leader_of_version_0_4(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = Releases._start
+
+    async def start_as_before(releases: Releases, plan: ReleasePlan) -> Any:
+        for name in (each for each in ("variables", "undoes") if getattr(plan, each)):
+            raise InvalidArgument.at(f"StartReleaseRequest.plan.{name}", UNKNOWN_FIELD)
+        return await start(releases, plan)
+
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        await set_mode(blog, "a")
+        await blog.roll_back()
+        assert await read_web(blog) == ("v1", None, 1)
+
+    monkeypatch.setattr(Releases, "_start", start_as_before)
     run(test)
 
 

@@ -43,7 +43,7 @@ def with_build(spec: ServiceSpec, build: ServiceSpec) -> ServiceSpec:
 
 
 def _add_process(name: str, build: Processes, current: Processes, app: str) -> ServiceSpec:
-    """Return a new process as a copy of one that is configured like it in the build's application."""
+    """Return a new process as a copy of the process that is configured like it in the build's application."""
     new = build[name]
     alike = next((x for x in current if x in build and _get_inputs(build[x]) == _get_inputs(new)), None)
     if alike is None or new.endpoint.ports:

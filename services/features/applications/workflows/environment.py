@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
 from swarmbus.features.releases.interface.deploying import Deployment, predict_release, release_changes
-from swarmbus.features.releases.interface.values import ReleaseStep
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
+from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, ReleaseStep, find_current_release
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Unimplemented
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.users import UserRole
@@ -37,7 +38,13 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
-from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, update_variables
+from swarmbus.operations.variables_record import (
+    AppVariables,
+    add_variables,
+    apply_changes,
+    invert_changes,
+    update_variables,
+)
 
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
 """The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""
@@ -95,18 +102,32 @@ async def change_variables(
         return False
     if _needs_build(changes, processes):
         note(_NEEDS_BUILD)
+        await _record_deferred_changes(deployment, app, old, changes)
         return False
     if RELEASE_COMMAND in changes:
         note(f"the change to {RELEASE_COMMAND} takes effect at the next `swarmctl deploy`")
     if PERSISTENT_PATHS in changes:
         note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
     if changes and changes.keys() <= _DEPLOY_VARIABLES:
+        await _record_deferred_changes(deployment, app, old, changes)
         return False
 
     async def plan_specs(variables: AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
 
     return await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)
+
+
+async def _record_deferred_changes(deployment: Deployment, app: str, old: AppVariables, changes: Changes) -> None:
+    """Record a release without steps, so that a rollback undoes these changes instead of code that works."""
+    context = deployment.context
+    with suppress(Unimplemented):
+        current = find_current_release(await context.client.releases.list(app))
+        if current is not None and current.state is ReleaseState.SUCCEEDED:
+            previous = invert_changes(old, changes, is_admin=await context.get_role() is UserRole.ADMIN)
+            await deployment.release(
+                ReleasePlan(stack=app, source=_format_source(changes), is_app=True, previous_variables=previous)
+            )
 
 
 def _format_source(changes: Changes) -> str:

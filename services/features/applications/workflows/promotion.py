@@ -13,7 +13,7 @@ from swarmbus.features.releases.interface.deploying import Deployment, release_b
 from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
+from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image
 from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
@@ -56,7 +56,7 @@ async def promote_app(deployment: Deployment, source: str, target: str) -> None:
     context.output.print_to_stderr(f"{target}: {release.source}")
     copies: dict[str, str] = {}
     await release_build(
-        deployment, release, existing, [await _with_own_image(context, x, target, copies) for x in specs]
+        deployment, release, existing, [await _with_own_image(context, x, source, target, copies) for x in specs]
     )
 
 
@@ -114,11 +114,18 @@ async def _runs_release_variable(context: Context, app: str, processes: Processe
     return bool(command) and any(each.strip().endswith(command) for each in (*container.command, *container.args)[-1:])
 
 
-async def _with_own_image(context: Context, spec: ServiceSpec, app: str, copies: dict[str, str]) -> ServiceSpec:
+async def _with_own_image(
+    context: Context, spec: ServiceSpec, source: str, app: str, copies: dict[str, str]
+) -> ServiceSpec:
     """Return a spec whose image the application may use. ``copies`` caches the references of copied images."""
     image = spec.task.container.image
-    if not (find_image_stack(image) or is_confined(spec.task)):
+    if not is_in_builtin_registry(image):
         return spec
     if image not in copies:
-        copies[image] = await copy_image_to_stack(context, image, app)
+        is_copied = find_image_stack(image) or is_confined(spec.task)
+        stored = await copy_image_to_stack(context, image, app) if is_copied else image
+        # The store finds an image by its digest. Commands display the name, so it must be that of the application.
+        area, _, name = stored.rpartition("/")
+        is_renamed = split_image(stored)[2] and name.startswith(source.lower())
+        copies[image] = f"{area}/{app.lower()}{name[len(source) :]}" if is_renamed else stored
     return with_image(spec, copies[image], spec.task.placement.platforms)

@@ -140,9 +140,10 @@ def start_release(
     if earlier:  # Only a user's own new deployment gives that user's next rollback something to undo.
         last, own = earlier[-1].release, {} if plan.is_rollback else {"" if user is None else user.name: 0}
         release = _with_rejections(release, last.rejections, last.rejection_counts | own, now)
-    user_key = b"" if user is None else user.public_key
     release = with_commit(replace(release, runtimes=_select_runtimes(plan, earlier)), plan, history)
-    record = _build_record(state, plan, replace(release, changes=_summarize(state, plan)), user_key)
+    record = _build_record(
+        state, plan, replace(release, changes=_summarize(state, plan)), user.public_key if user else b""
+    )
     record = replace(record, allocated_ports=rollback_targets.collect_allocated_ports(state, plan.stack, earlier))
     if _measure(record) > _RECORD_BYTES_MAX:
         raise InvalidArgument.at("plan", f"is larger than {PACKED_PLAN_BYTES_MAX} bytes after compression")
@@ -151,10 +152,7 @@ def start_release(
         record = replace(record, release=replace(record.release, number=release.number + 1))
         earlier, created = [*earlier, baseline], [baseline]
     created.append(_with_author(state, with_shared_origin(record, plan, earlier), plan, earlier, operator))
-    resources, expired = (
-        list(map(encode_release, created)),
-        _select_expired(earlier, is_partial=record.release.is_partial),
-    )
+    resources, expired = list(map(encode_release, created)), _select_expired(earlier, record.release)
     if operator:
         expired += _select_over_share(state, operator, sum(map(_measure, created)))
     removed = {each.release.id: state.resources[each.release.id] for each in expired if each is not baseline}
@@ -337,18 +335,18 @@ def _list_conflicts(active: ReleasePlan, new: ReleasePlan) -> list[str]:
     ]
 
 
-def _select_expired(earlier: Sequence[ReleaseRecord], *, is_partial: bool) -> list[ReleaseRecord]:
+def _select_expired(earlier: Sequence[ReleaseRecord], new: Release) -> list[ReleaseRecord]:
     """Return the records to remove for a new one: first those that a later one repeats, and then the oldest.
 
     Active releases and the last release that succeeded are always retained.
     """
-    earlier = [each for each in earlier if each.release.is_partial == is_partial]
+    earlier = [each for each in earlier if each.release.is_partial == new.is_partial]
     good = [each for each in earlier if each.release.state is ReleaseState.SUCCEEDED and not each.release.is_partial]
     newest = {each.fingerprint: each for each in good}
     # If newer releases evicted an active release's record, that release could no longer be verified or rolled back.
     candidates = [each for each in earlier if not each.release.state.is_active and each not in good[-1:]]
     candidates.sort(key=lambda each: newest.get(each.fingerprint, each) is each)
-    return candidates[: max(0, len(earlier) + 1 - (PARTIAL_RELEASES_MAX if is_partial else RELEASES_MAX))]
+    return candidates[: max(0, len(earlier) + 1 - (PARTIAL_RELEASES_MAX if new.is_partial else RELEASES_MAX))]
 
 
 def _counts_toward_share(record: ReleaseRecord, operator: User) -> bool:

@@ -12,7 +12,7 @@ def list_undoable(history: Sequence[Release]) -> list[Release]:
 
     The list ends at the deployment of the current code, or at a failure that no rollback has reacted to.
     """
-    found, undone, origin = [], set[int](), 0
+    found, undone, origin = list[Release](), set[int](), 0
     tried = [x for x in history if not ((x.restores or x.undoes) and x.state is ReleaseState.ROLLED_BACK)]
     for each in reversed(tried):
         if each.number <= origin:

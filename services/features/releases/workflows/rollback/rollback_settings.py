@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmbus.features.releases.core.partial_releases import list_changes_since, list_undoable
-from swarmbus.features.releases.records import Release, ReleasePlan
+from swarmbus.features.releases.records import Release, ReleasePlan, ReleaseState
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.process_changes import (
     apply_record_changes,
@@ -82,7 +82,7 @@ async def roll_back_settings(
         undone.append(each.number)
         if reply.plan is not None and not (reply.untrusted_author and is_protected):
             earlier.undo(reply.plan, is_trusted=not reply.untrusted_author)
-        if not to and earlier.describe():
+        if not to and (earlier.describe() or (each is history[-1] and each.state is not ReleaseState.SUCCEEDED)):
             break
     if not earlier.describe():
         return None
