@@ -103,9 +103,9 @@ def test_env_set_command_restores_previous_variables_when_application_fails_to_s
 
 def test_environment_variables_survive_deploy_and_rollback(app: App) -> None:
     (app.directory / "version").write_text("two")
+    app.swarmctl("env", "set", "shop", "MODE=mine")
     app.swarmctl(*DEPLOY)
     assert app.read_in_web("KEY") == KEY
-    app.swarmctl("env", "set", "shop", "MODE=mine")
     app.swarmctl(*DEPLOY, "--rollback")
     assert app.read_in_web("MODE") == "mine"
     assert "shop_release has another version" in app.swarmctl("env", "unset", "shop", "MODE").stderr

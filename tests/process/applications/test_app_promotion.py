@@ -56,4 +56,12 @@ def test_promotion_and_settings_need_no_source_and_roll_back(tmp_path: Path, rol
         assert swarmctl("logs", "live_release").count("migrated two live") == 1
         swarmctl("stack", "rollback", "live", "--stable=0s")
         assert read_version("worker") == "one live"
+        if role == "admin":
+            for name in "staging", "live":
+                swarmctl("app", "share", name, "--stable=0s")
+            swarmctl("app", "promote", "staging", "live", "--stable=0s")
+            assert read_version("clock") == "two live"
+            swarmctl("stack", "rollback", "live", "--stable=0s")
+            assert read_version("worker") == "one live"
+            assert "confined" in swarmctl("service", "inspect", "live_worker")
         assert "promotion of release 1 of staging" in swarmctl("stack", "history", "live")

@@ -417,7 +417,7 @@ def test_rollback_and_variables_use_check_path_of_their_deployment(run: Any) -> 
             await blog.deploy(render(web={"image": version, "deploy": labeled}), check_path=path)
         deployment = Deployment(Context(blog.client, CallbackReporter(None)), DeployOptions(), DeploymentObserver())
         await change_variables(deployment, "blog", {"A": "1"})
-        await blog.roll_back()
+        await blog.roll_back("1")
         assert [(await blog.client.releases.get("blog", n)).plan.check_path for n in (3, 4)] == ["/healthz", ""]
         await blog.roll_back("2", check_path="/")
         assert (await blog.client.releases.get("blog", 5)).plan.check_path == "/"

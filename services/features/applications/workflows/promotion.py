@@ -68,18 +68,24 @@ async def _fetch_build(context: Context, app: str, target: str) -> tuple[dict[st
     if current is None or current.state is not ReleaseState.SUCCEEDED:
         raise _build_source_error(app, "its last deployment hasn't succeeded")
     specs = {name: spec for name, spec in live.items() if not is_unscheduled_job(spec) and name in current.images}
-    if not specs or any(current.images[name] != spec.task.container.image for name, spec in specs.items()):
+    if not specs or any(
+        _get_digest(current.images[name]) != _get_digest(spec.task.container.image) for name, spec in specs.items()
+    ):
         raise _build_source_error(app, f"it doesn't run the images of release {current.number}")
     # A rollback leaves one-time jobs at the newer version, so read them from the release that deployed the code.
     origin = next((each for each in history if each.number == (current.origin or current.restores)), current)
     reply = await context.client.releases.get(app, origin.number)
     recorded = {} if reply.plan is None else reply.plan.specs
-    images = {_get_digest(each): each.task.container.image for each in (*live.values(), *specs.values())}
+    images = {
+        _get_digest(each.task.container.image): each.task.container.image for each in (*live.values(), *specs.values())
+    }
     for name, job in (live if origin.restores else recorded).items():
         if is_unscheduled_job(job) and is_app_process(job):
-            if origin.restores or _get_digest(job) not in images:  # A plan can name the image of any stack.
+            if (
+                origin.restores or _get_digest(job.task.container.image) not in images
+            ):  # A plan can name the image of any stack.
                 raise _build_source_error(app, f"the version of {name} that belongs to its code is unknown")
-            built = with_image(job, images[_get_digest(job)], job.task.placement.platforms)
+            built = with_image(job, images[_get_digest(job.task.container.image)], job.task.placement.platforms)
             specs[name] = with_build(live.get(name, job), built)
     admin_only = await fetch_admin_only(context, specs.values())
     is_trusted = not reply.untrusted_author and all(
@@ -96,8 +102,8 @@ async def _fetch_build(context: Context, app: str, target: str) -> tuple[dict[st
     return {name.removeprefix(f"{app}_"): spec for name, spec in specs.items()}, release, is_trusted
 
 
-def _get_digest(spec: ServiceSpec) -> str:
-    return split_image(spec.task.container.image)[2] or spec.task.container.image
+def _get_digest(image: str) -> str:
+    return split_image(image)[2] or image
 
 
 def _build_source_error(app: str, reason: str) -> FailedPrecondition:
