@@ -110,9 +110,7 @@ async def roll_back_stack(
         None,
         is_confirmed=deployment.options.drops_settings,
     )
-    for line in () if is_dry_run else (*format_access(plan, only_new=True), *(f"warning: {x}" for x in plan.remarks)):
-        context.output.print_to_stderr(line)
-    await _report_side_effects(context, plan, search)
+    await _report_side_effects(context, plan, search, is_dry_run=is_dry_run)
     built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
     release = replace(release, steps=to_release_steps(plan.steps))
     if is_dry_run:
@@ -133,7 +131,11 @@ async def _warn_about_author(context: Context, stack: str, number: int) -> None:
         )
 
 
-async def _report_side_effects(context: Context, plan: DeploymentPlan, search: TargetSearch) -> None:
+async def _report_side_effects(
+    context: Context, plan: DeploymentPlan, search: TargetSearch, *, is_dry_run: bool
+) -> None:
+    for line in () if is_dry_run else (*format_access(plan, only_new=True), *(f"warning: {x}" for x in plan.remarks)):
+        context.output.print_to_stderr(line)
     for notice in await fetch_volume_notices(context.client, plan.steps):
         context.output.print_to_stderr(notice)
     for canceled in await search.list_canceled({step.name: step.spec for step in plan.steps if step.spec is not None}):
