@@ -27,7 +27,7 @@ db = sqlite3.connect("count.db", isolation_level=None)
 db.executescript("pragma journal_mode=wal; create table if not exists rows(x)")
 while True:
     print("committed", db.execute("insert into rows values (1)").lastrowid, flush=True)
-    time.sleep(0.05)
+    time.sleep(0.05)  # sleep: the interval between writes
 """
 
 

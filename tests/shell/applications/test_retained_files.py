@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmbus.agent.core import written_files as rules
 from swarmbus.agent.core.written_files import Owner, RetainedRecord, may_receive
 from swarmbus.agent.drivers.api import OwnFiles
+from swarmbus.agent.drivers.docker.file_export import select_exports
 from swarmbus.agent.shell.written_files.search import FileSearch
 from swarmbus.agent.shell.written_files.store import (
     EXCESS_RETAINED_S,
@@ -90,6 +91,13 @@ def test_long_log_of_empty_database_counts_less_than_rows(tmp_path: Path) -> Non
         connection.executescript("pragma synchronous=0; pragma journal_mode=wal;" + "pragma user_version=1;" * 50)
         (empty,), (used,) = search(tmp_path / "empty").paths, search(create_database(tmp_path / "used", 1)).paths
     assert empty.content_bytes < used.content_bytes
+
+
+def test_container_export_covers_directory_of_new_files() -> None:
+    files = OwnFiles(directory="", since=0, skipped=frozenset({"/etc"}), code_directories=frozenset({"/app"}))
+    new = ("/app/uploads/ab", "/app/uploads/ab/logo", "/app/a.db-wal", "/app/.cache", "/etc/motd")
+    changed = {"/app": False, "/app/uploads": False, **dict.fromkeys(new, True)}
+    assert select_exports(files, changed, ()) == ["/app/a.db", "/app/a.db-wal", "/app/uploads"]
 
 
 def test_links_are_never_followed(store: RetainedFileStore, tmp_path: Path) -> None:

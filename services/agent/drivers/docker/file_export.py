@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import posixpath
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import IO
 
@@ -15,14 +15,16 @@ from swarmbus.agent.drivers.file_trees import create_file, open_directory
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
 
 
-def select_exports(files: OwnFiles, changed: Collection[str], whole: Collection[str]) -> list[str]:
-    """Return the paths to copy. A changed file comes with its directory, which shows whether that has code."""
+def select_exports(files: OwnFiles, changed: Mapping[str, bool], whole: Collection[str]) -> list[str]:
+    """Return the paths to copy. A change comes with the image's directory around it, which may have code."""
     found = {each for each in whole if each.startswith("/") and not is_covered(each, files.skipped)}
     shared = (*files.skipped, *files.code_directories)
     for path in set(changed) - set(map(posixpath.dirname, changed)):
         if is_covered(path, files.skipped) or any(map(is_cache, path.split("/"))):
             continue
-        candidates = (posixpath.dirname(path), path)
+        candidates = [posixpath.dirname(path), path]
+        while changed.get(candidates[0]) and candidates[0] != "/":
+            candidates.insert(0, posixpath.dirname(candidates[0]))
         if (
             top := next((x for x in candidates if not any(is_covered(each, [x]) for each in shared)), None)
         ) is not None:
