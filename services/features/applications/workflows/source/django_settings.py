@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Event
 
+from swarmbus.features.applications.builders.build_request import create_build_request
 from swarmbus.features.applications.builders.build_step import build_environment
 from swarmbus.features.applications.builders.packaging import mask_variables, select_build_variables
 from swarmbus.features.applications.builders.python.django import find_manage_script
@@ -23,7 +24,6 @@ from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.applications.detection.command_tokens import list_command_lines
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.source_tree import find_source_files
-from swarmbus.features.applications.source_builds import create_build_request
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
 from swarmbus.kit.model.workloads.chosen_port import find_site
 from swarmbus.operations.context import Context
