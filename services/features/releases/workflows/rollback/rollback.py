@@ -193,8 +193,7 @@ async def _plan_restore(
     lasting = {name: spec for name, spec in target.specs.items() if name not in found.one_time}
     recorded = {name: spec for name, spec in lasting.items() if name not in found.untouched}
     recorded = await keep_confinement(context, target.stack, recorded, current)
-    admin_only = await fetch_admin_only(context, recorded.values())
-    advice = _format_redeploy_hint(number, target)
+    admin_only, advice = await fetch_admin_only(context, recorded.values()), _format_redeploy_hint(number, target)
     untrusted = _find_untrusted(admin_only, recorded, current, payloads)
     if (
         untrusted
