@@ -96,9 +96,12 @@ def test_application_gets_request_log_domains_and_maintenance_mode(site: Site) -
     site.swarmctl(f"env set shop ALLOWED_HOSTS={first}")
     site.swarmctl("deploy")
     old = site.swarmctl("app open").stdout.strip()
-    assert "recording requests" in site.swarmctl("logs shop_web --requests").stderr
+    assert "recording requests" in site.swarmctl("logs --requests").stderr
     assert site.request(f"{old}/a?key=1", f"{old}/b", old.replace(first, second)) == ["200", "200", "400"]
-    wait_until(lambda: site.swarmctl("logs shop_web --requests").stdout.count("method=GET") == 3, "requests are logged")
+    wait_until(lambda: site.swarmctl("logs shop --requests").stdout.count("method=GET") == 3, "requests are logged")
+
+    follow = f"timeout 12 {Path(sys.executable).parent}/swarmctl -s {site.node.control_socket} logs -f --requests"
+    assert site.run("sh", "-c", f"{follow} | {{ read -r _; curl -s {old}/live; grep path=/live; }}").stdout
 
     site.swarmctl("cluster update --acme-directory https://127.0.0.1:1/dir")
     added = site.swarmctl("app domain add https://Shop.example.org./").stderr

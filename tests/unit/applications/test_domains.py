@@ -99,3 +99,7 @@ def test_derivation_of_operator_does_not_apply_to_variable_of_admin() -> None:
 
 def test_derivation_ignores_another_route_to_same_port() -> None:
     assert ADDRESS.move_to("http://vpn.test:31000", is_named=False) == ADDRESS
+
+
+def test_derived_list_keeps_spaces_as_separator() -> None:
+    assert replace(ADDRESS, template="{host} {host}").render("ALLOWED_HOSTS", ["a.test"]) == "10.0.0.5 a.test"

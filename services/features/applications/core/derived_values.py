@@ -28,6 +28,7 @@ class Derivation(Value, frozen=True, kw_only=True):
     """How a variable was derived. It is stored in the variables record."""
 
     template: str = "{host}"
+    """Repeated items of a list are dropped, so ``{host} {host}`` selects spaces as its separator."""
     url: str
     """The site's address without its domains."""
     is_named: bool = False

@@ -258,8 +258,9 @@ class _Probe:
             return [] if old else [("url", self._request["url"])]
         if old.startswith("["):
             return [("json", json.dumps([*re.findall(r"""["']([^"']+)["']""", old), *hosts]))]
-        lists = [(kind, mark.join(filter(None, (old, *hosts)))) for kind, mark in (("commas", ","), ("spaces", " "))]
-        return lists if old else [*lists, ("json", json.dumps(hosts))]
+        first = old or "first.invalid" * name.endswith("HOSTS")  # Only a second host shows the separator.
+        lists = [(kind, mark.join(filter(None, (first, *hosts)))) for kind, mark in (("commas", ","), ("spaces", " "))]
+        return lists if old else [*dict.fromkeys((*lists, ("commas", ",".join(hosts)), ("json", json.dumps(hosts))))]
 
     def _try(self, problem: str, changes: dict[str, str]) -> bool:
         """Keep changes if they fix a problem. Production settings may require a key and a host before they load."""

@@ -26,7 +26,7 @@ TRIAL_HOST: Final = "trial.invalid"
 _SOURCE: Final = "the Django configuration"
 _LOADS_MAX: Final = 40
 _TRIAL: Final = {"host": TRIAL_HOST, "port": "1", "name": "trial", "user": "trial", "password": "trial"}
-_HOST_FORMATS: Final = {"commas": "{host}", "spaces": "{host}", "json": '["{host}"]', "url": "{url}"}
+_HOST_FORMATS: Final = {"commas": "{host}", "spaces": "{host} {host}", "json": '["{host}"]', "url": "{url}"}
 _ALWAYS_SET: Final = re.compile(r"(?:DJANGO_)?(?:SECRET_KEY|CSRF_TRUSTED_ORIGINS)")
 Load = Callable[[Mapping[str, str]], EffectiveSettings]
 """Loads the settings with additional variables, which don't replace the application's own."""

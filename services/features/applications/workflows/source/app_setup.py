@@ -222,7 +222,8 @@ async def _plan(
         needs = AppNeeds(warnings=needs.warnings, data_paths=needs.data_paths)
     else:
         try:
-            needs = await fetch_django_needs(context, file, stack.variables, needs, state)
+            current = replace(stack.variables, values=stack.variables.values | updated)
+            needs = await fetch_django_needs(context, file, current, needs, state)
         except (FailedPrecondition, InvalidArgument):  # The build reports the same error, with its remedy.
             needs = AppNeeds()
         needs = limit_to_offered(needs, offered) if state.has_worked else needs
