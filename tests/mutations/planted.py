@@ -616,7 +616,7 @@ PLANTED = (
     # -- application variables
     Planted(
         description="undoing an admin's failed `env set` approves an operator's earlier value",
-        file="services/features/releases/workflows/deploying/variable_changes.py",
+        file="services/operations/variables_record.py",
         before="if name in old.unapproved or not is_admin)",
         after="if not is_admin)",
         units=("tests/shell/applications/test_app_variables.py",),

@@ -31,12 +31,6 @@ from tests.shell.releases.test_releases import run as run
 from tests.support.waiting import eventually
 
 
-@pytest.fixture(autouse=True)
-def skip_task_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fake agent doesn't respond to requests for a task's files."""
-    monkeypatch.setattr("swarmbus.features.releases.workflows.deploying.task_data_part.load_parts", lambda _: ())
-
-
 def process(image: str, replicas: int = 1, **keys: Any) -> dict[str, Any]:
     return {"image": image, **keys, "deploy": {**QUICK, "replicas": replicas, "labels": {PROGRAM: "here"}}}
 

@@ -143,6 +143,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[
         return ("the last words",)
 
     monkeypatch.setattr(Client, "last_log_lines", read_output)
+    for module in "task_data_part", "deployment":  # The fake agent doesn't respond to searches for a task's files.
+        monkeypatch.setattr(f"swarmbus.features.releases.workflows.deploying.{module}.load_parts", lambda _: ())
     monkeypatch.setattr("swarmbus.features.releases.workflows.stack.options._reject_for_user", lambda _: None)
 
     async def scenario(test: Callable[[Blog], Awaitable[None]]) -> None:
