@@ -145,11 +145,11 @@ def test_hints_repeat_only_approved_values(tmp_path: Path, monkeypatch: pytest.M
     context = Mock(is_operator=AsyncMock(return_value=False), get_role=AsyncMock(return_value=UserRole.ADMIN))
     context.clock.wall.return_value = 0
     offer, app = (
-        app_setup.SetupOffer(suggests_packages=True),
+        app_setup.SetupOffer(),
         app_setup.LoadedApp(file, Mock(), {"web": "serve"}, frozenset()),
     )
     asyncio.run(offer.run(context, tmp_path, app, DeployOptions()))
-    hint = offer.format_package_hint([FailedPrecondition("ModuleNotFoundError: No module named 'requests'")])
+    hint = offer.format_failure_hint([FailedPrecondition("ModuleNotFoundError: No module named 'requests'")])
     assert "requests" in hint
     assert ("planted" in hint) is ("planted" in str(context.output.mock_calls)) is is_approved
 

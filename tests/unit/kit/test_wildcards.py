@@ -141,10 +141,7 @@ SAFE_VARIABLE_PATTERNS = {
     "features/applications/detection/manifests/render_yaml.py": "inserts a directory name that a pattern has matched, only in the client",
     "features/applications/detection/manifests/site_address.py": "inserts escaped host names, only in the client",
     "features/applications/detection/needs/data_paths.py": "inserts an escaped path, only in the client",
-    "features/applications/detection/needs/go.py": "inserts constants and a variable's name, only in the client",
-    "features/applications/detection/needs/javascript_variables.py": "inserts constants and identifiers, only in the client",
-    "features/applications/detection/needs/node.py": "inserts constants, identifiers, and escaped names, only in the client",
-    "features/applications/detection/needs/sqlite_paths.py": "inserts a constant and an identifier, only in the client",
+    "features/applications/detection/needs/detection.py": "iterates over a table of constant patterns",
     "features/applications/detection/node.py": "inserts constants",
     "supervisor/log_file.py": "inserts an escaped file name",
 }

@@ -68,9 +68,13 @@ _URL_REMEDIES: Final = {
 }
 """The errors that another form of a PostgreSQL URL fixes, each with its explanation and that form."""
 _EXPLANATIONS: Final = {
-    r"dialects:postgresqlql|postgres\.E005": "DATABASE_URL starts with postgresql://; check for code that expects postgres://",
-    r"(?s)/redis/.{0,2000}unexpected keyword argument 'ssl": "REDIS_URL has no TLS; pass TLS options only for rediss://",
-    r"cannot import name '\w+' from '[\w.]+' \(\S{0,300}site-packages/": (
+    re.compile(
+        r"dialects:postgresqlql|postgres\.E005"
+    ): "DATABASE_URL starts with postgresql://; check for code that expects postgres://",
+    re.compile(
+        r"(?s)/redis/.{0,2000}unexpected keyword argument 'ssl"
+    ): "REDIS_URL has no TLS; pass TLS options only for rediss://",
+    re.compile(r"cannot import name '\w+' from '[\w.]+' \(\S{0,300}site-packages/"): (
         "that package's version lacks the name; pin another, or set PYTHON_PACKAGES_DATE to a day when the code worked"
     ),
 }
@@ -145,7 +149,7 @@ class _Hints:
             yield from self._list_connection_hints()
         yield from self._list_driver_hints()
         yield from self._list_schema_hints()
-        yield from (hint for pattern, hint in _EXPLANATIONS.items() if re.search(pattern, self._text))
+        yield from (hint for pattern, hint in _EXPLANATIONS.items() if pattern.search(self._text))
         if self._spec.task.driver != "process" or self._env.get(PYTHON_VERSION):
             return
         if version := log_errors.find_older_python(self._text):
