@@ -31,6 +31,7 @@ from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, s
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 
+HEALTH_TIMEOUT_S: Final = 60.0
 START_TIMEOUT_S: Final = 180.0
 MOVE_TIMEOUT_S: Final = 1800.0
 POLL_S: Final = 0.25
@@ -103,15 +104,20 @@ def _restore_settings(original: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:
 
 
 async def _wait_for_start(context: Context, service: Service, node: NodeId) -> None:
-    """Wait until the node has started a task of this version, which it does only after the move."""
+    """Wait until the node has started a task of this version, which it does only after the move.
+
+    The task also gets time to become healthy, because the next release checks whether the site worked before it.
+    """
     started_at, grace_s = context.clock.monotonic(), service.spec.task.container.stop_grace_period_s
     while True:
         tasks = [x for x in await context.client.services.tasks(service.id) if x.spec_version >= service.spec_version]
         statuses = [each.status for each in tasks if each.node_id == node]
-        if any(each.pid or each.state is TaskState.RUNNING or each.exit_code is not None for each in statuses):
+        elapsed_s = context.clock.monotonic() - started_at - grace_s
+        is_unhealthy = elapsed_s > HEALTH_TIMEOUT_S and any(each.pid for each in statuses)
+        if is_unhealthy or any(each.state is TaskState.RUNNING or each.exit_code is not None for each in statuses):
             return
         is_moving = any(each.state is TaskState.STARTING and not each.error for each in statuses)
-        is_late = context.clock.monotonic() - started_at > grace_s + (MOVE_TIMEOUT_S if is_moving else START_TIMEOUT_S)
+        is_late = elapsed_s > (MOVE_TIMEOUT_S if is_moving else START_TIMEOUT_S)
         if is_late or any(each.state is TaskState.REJECTED for each in statuses):
             reason = next((each.status.error for each in tasks if each.status.error), "no new task has started")
             error = (DeadlineExceeded if is_late else FailedPrecondition)(
