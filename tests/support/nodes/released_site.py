@@ -64,7 +64,7 @@ class ReleasedSite:
 
     def _fetch_page(self) -> str | None:
         try:
-            with closing(HTTPConnection("127.0.0.1", PORT, timeout=scaled(10))) as connection:
+            with closing(HTTPConnection(self._hosts.address(0), PORT, timeout=scaled(10))) as connection:
                 connection.request("GET", "/")
                 with connection.getresponse() as response:
                     return response.read().decode() if response.status == 200 else None
