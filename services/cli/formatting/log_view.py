@@ -78,7 +78,12 @@ class TaskLogPrinter:
         self._output.flush()
         for missing in batch.missing:
             self.incomplete = True
-            self._output.print_error(f"no logs from {missing}", ["the output above is missing the lines of its tasks"])
+            lost = (
+                "its requests; if it runs an earlier version, upgrade it"
+                if self._requests
+                else "the lines of its tasks"
+            )
+            self._output.print_error(f"no logs from {missing}", [f"the output above is missing {lost}"])
         for node in batch.unsearched:
             self._output.print_to_stderr(
                 replace_control_chars(

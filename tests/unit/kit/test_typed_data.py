@@ -55,6 +55,7 @@ STORED = [
             "Isolation/secret-variables",
             "Task/leases",
             "Gateway/task-socket",
+            "Gateway/request-log",
         ),
     ),
     (

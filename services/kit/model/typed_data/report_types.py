@@ -48,6 +48,8 @@ class NodeCapability(StrEnum):
     """The node supports leases and their routes."""
     TASK_SOCKET = "Gateway/task-socket"
     """The gateway supports ``IngressConfig.task_socket``."""
+    REQUEST_LOG = "Gateway/request-log"
+    """The node supports ``LogOptions.requests``."""
 
 
 class HostVolumeReport(Value, frozen=True, kw_only=True):
