@@ -54,6 +54,9 @@ RELAY_GRACE_S = 3.0
 
 The leader waits equally long for those gateways before it stops a task, so no other task has the port by then.
 """
+MAINTENANCE_SWEEP_S = 0.25
+MAINTENANCE_GRACE_S = 5.0
+"""How long a busy TCP connection stays open after its port has entered maintenance mode."""
 CHECK_LOST_S = 2.0
 AWAITING_MAX = 1024
 GONE_MAX = 4096
@@ -113,6 +116,10 @@ class PublishedPortTable:
         if scaling.holder_id not in {None, previous_holder_id}:
             others = (each for each in self._removed_targets if each.task_id != scaling.holder_id)
             self.connections.reset_connections_to({each for each in others if each.route_key == key})
+        if _is_in_maintenance(settings) and not _is_in_maintenance(before):
+            keys, flows = {key, route_key_to_port_key(key)}, self.connections.flows
+            direct = (x for x in flows if isinstance(x, TcpProxyFlow) and x.is_counted and x.published.key in keys)
+            self._close_tcp_connections(dict.fromkeys(direct, -1), self._loop.now + MAINTENANCE_GRACE_S)
         self._schedule_dead_host_check()
         self._release_idle_connections(published, [*removed, *published.pool.targets.values()])
         self.connections.awaiting_tasks.held.on_route_changed(published)
@@ -329,6 +336,21 @@ class PublishedPortTable:
             if flow.published is port and isinstance(flow, Http1Flow | Http2Flow):
                 self._loop.run_catching_errors(flow.close)
 
+    def _close_tcp_connections(self, transferred: dict[TcpProxyFlow, int], deadline: float) -> None:
+        """Close the connections from before a port served HTTP, whose requests would bypass maintenance mode.
+
+        ``transferred`` has their byte counts at the last sweep. An idle connection is assumed to be between requests.
+        """
+        for flow, count in transferred.items():
+            if flow not in self.connections.flows:
+                continue
+            if self._loop.now >= deadline:
+                self._loop.run_catching_errors(flow.abort)
+            elif flow.bytes_transferred == count and not flow.awaits_response:
+                self._loop.run_catching_errors(flow.close)
+        if left := {flow: flow.bytes_transferred for flow in transferred if flow in self.connections.flows}:
+            self._loop.call_later(MAINTENANCE_SWEEP_S, partial(self._close_tcp_connections, left, deadline))
+
     def _get_or_create_port(self, key: str) -> PublishedPort:
         """Return the port with this key, creating one without tasks if necessary."""
         if key not in self._ports:
@@ -453,6 +475,10 @@ class RouteWaitQueue:
     def _expire(self, client: FramedTlsSocket) -> None:
         del self._waiting[client]
         self._reject(client)
+
+
+def _is_in_maintenance(settings: PortSettings) -> bool:
+    return settings.policy is not None and settings.policy.maintenance
 
 
 def _describe_http_entry(port: PublishedPort) -> object:

@@ -18,6 +18,7 @@ import pytest
 from cryptography import x509
 
 from swarmbus.ca.shell.crypto import create_root_ca
+from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
 from swarmbus.gateway.plane.messages import MESH, PortSettings, SharedFilePaths
 from swarmbus.gateway.plane.ports import PublishedPortTable
@@ -564,3 +565,23 @@ def test_stopping_node_resets_queued_mesh_connections(nodes: Nodes) -> None:
         nodes.far.ports.end(listening=True)
         with pytest.raises(ConnectionResetError):
             caller.recv(1)
+
+
+def test_maintenance_closes_earlier_tcp_connections_of_its_port(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmbus.gateway.plane.ports.MAINTENANCE_GRACE_S", 0.6)
+    table, tasks = nodes.near.ports, [BackendTarget(each, HOST, nodes.tcp, local=True) for each in "aba"]
+    site, other = (nodes.near.publish(f"{n}/tcp", tasks[n - 1], PortSettings()) for n in (1, 2))
+    with ExitStack() as stack:
+        idle, busy, _ = (
+            stack.enter_context(socket.create_connection((HOST, x), TIMEOUT_S)) for x in (site, site, other)
+        )
+        idle.sendall(get("/x"))
+        busy.sendall(get("/never"))
+        assert nodes.run_client(lambda: idle.recv(4096)).endswith(b"/x")
+        nodes.until(lambda: len(table.connections.flows) == 3)
+        table.unroute("1/tcp")
+        table.route("1/tcp/web", [tasks[2]], HTTP._replace(policy=HttpPolicySettings(maintenance=True)))
+        nodes.until(lambda: [each.published.key for each in table.connections.flows] == ["2/tcp"])
+        with pytest.raises(ConnectionResetError):
+            busy.recv(1)
+        assert nodes.run_client(lambda: send_tcp(site, get("/x"))).startswith(b"HTTP/1.1 503 ")
