@@ -10,6 +10,7 @@ from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.networking.ingress import get_effective_ports, list_hostnames
 from swarmbus.kit.model.networking.port_policies import format_access_options
+from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
 from tests.support.components.user_requests import build_spec
@@ -103,3 +104,16 @@ def test_derivation_ignores_another_route_to_same_port() -> None:
 
 def test_derived_list_keeps_spaces_as_separator() -> None:
     assert replace(ADDRESS, template="{host} {host}").render("ALLOWED_HOSTS", ["a.test"]) == "10.0.0.5 a.test"
+
+
+@pytest.mark.parametrize("hosts", [["a.test"], []], ids=["domain", "maintenance"])
+def test_port_of_other_protocol_is_not_switched_to_http(hosts: list[str]) -> None:
+    def list_switched(*ports: str) -> list[bool]:
+        spec, parsed = build_spec("shop_web"), tuple(parse_port(each, "--publish") for each in ports)
+        spec = with_domains(replace(spec, endpoint=replace(spec.endpoint, ports=parsed)), hosts, maintenance=not hosts)
+        return [each.ingress.http is not None for each in get_effective_ports(spec)[: len(ports)]]
+
+    assert list_switched("2222:22", "8080:80") == [False, True]
+    for ports in ("2222:22", "3000:3000"), ("8443:443",), ("published=8443,target=8443,sni=own.test",):
+        with pytest.raises(FailedPrecondition, match="known to serve HTTP"):
+            list_switched(*ports)

@@ -25,6 +25,7 @@ MAINTENANCE_LABEL: Final = "swarmbus.maintenance"
 PROXY_LABEL: Final = "swarmbus.domains.proxy"
 """The label with the target port that a domain switched to HTTP, followed by the variable that it added, if any."""
 HTTPS_PORT: Final = 443
+_HTTP_PORT: Final = 80
 _TRUSTED_PROXIES: Final = "FORWARDED_ALLOW_IPS=*"
 
 
@@ -119,7 +120,19 @@ def _list_routed_ports(spec: ServiceSpec) -> list[PortConfig]:
 def _get_site_port(spec: ServiceSpec) -> PortConfig:
     if not (ports := _list_routed_ports(spec)):
         raise _build_port_error(spec, "has no TCP port that gateways serve", "publish one without mode: host")
-    return min(ports, key=lambda each: effective_port(each, spec.annotations.labels).ingress.http is None)
+    options = [(each, effective_port(each, spec.annotations.labels).ingress) for each in ports]
+    if known := [port for port, ingress in options if ingress.http is not None]:
+        return known[0]
+    # The port is switched to HTTP, which would break another protocol, such as SSH or the task's own TLS.
+    plain = [port for port, x in options if x.tls_secret or not (x.sni or HTTPS_PORT in _get_numbers(port))]
+    likely = [each for each in plain if _HTTP_PORT in _get_numbers(each)] or plain
+    if len({each.target_port for each in likely}) != 1:
+        raise _build_port_error(spec, "has no port that is known to serve HTTP", "set the option http on that port")
+    return likely[0]
+
+
+def _get_numbers(port: PortConfig) -> tuple[int, int]:
+    return port.target_port, port.published_port
 
 
 def _get_http(spec: ServiceSpec, port: PortConfig) -> HttpConfig:
