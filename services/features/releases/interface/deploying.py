@@ -10,6 +10,7 @@ from swarmbus.features.releases.workflows.deploying.process_changes import (
     plan_process_changes,
     release_process_changes,
 )
+from swarmbus.features.releases.workflows.deploying.repeated_notices import select_new_notices
 from swarmbus.features.releases.workflows.deploying.sharing import release_sharing
 from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
@@ -28,4 +29,5 @@ __all__ = [
     "release_changes",
     "release_process_changes",
     "release_sharing",
+    "select_new_notices",
 ]

@@ -49,6 +49,8 @@ class AppDefinition(NamedTuple):
     """The port of the image that the Dockerfile builds, or 0 if the Dockerfile isn't used."""
     used_variables: Mapping[str, str] = MappingProxyType({})
     """The application variables that ``text`` was generated from."""
+    detection: tuple[str, ...] = ()
+    """The notes that only state what was detected. A deployment prints them if they have changed."""
 
 
 def read_app_definition(directory: Path) -> AppDefinition | None:
@@ -109,7 +111,9 @@ def detect_app_definition(directory: Path, no_docker: str, *, has_packages: bool
     notes = [f"detected {kind}; using this {PROCFILE} line:", f"  {process}: {line}"]
     if has_dockerfile:
         notes.append(f"the {DOCKERFILE} is not used, because {no_docker}")
-    return AppDefinition(DETECTED, "", {process: line}, (*notes, *(f"warning: {each}" for each in warnings)))
+    return AppDefinition(
+        DETECTED, "", {process: line}, (*notes, *(f"warning: {each}" for each in warnings)), detection=tuple(notes)
+    )
 
 
 def _define_container(directory: Path, processes: Mapping[str, str]) -> AppDefinition:
@@ -120,7 +124,7 @@ def _define_container(directory: Path, processes: Mapping[str, str]) -> AppDefin
         notes.append(f"warning: the {DOCKERFILE} has no EXPOSE line; add one if the application ignores PORT")
     if WEB in processes:
         notes.append(f"{WEB} runs the image's command instead of its line in the {PROCFILE}")
-    return AppDefinition(DOCKERFILE, "", processes or {WEB: ""}, tuple(notes), port)
+    return AppDefinition(DOCKERFILE, "", processes or {WEB: ""}, tuple(notes), port, detection=(notes[0],))
 
 
 def _build_other_language_error(

@@ -50,6 +50,7 @@ from swarmbus.features.releases.interface.deploying import (
     SourceDeploySettings,
     load_stack,
     read_stack_file,
+    select_new_notices,
 )
 from swarmbus.features.releases.interface.planning import DeploymentPlan, Programs
 from swarmbus.features.releases.interface.stacks import (
@@ -130,7 +131,10 @@ async def _load_app(
     else:
         found = await find_stack_file(context, directory, options.name, is_preview=options.ttl is not None)
         sources = [(str(directory / found.file), found.text)]
-    for note in found.notes:
+    is_new = found.detection and await select_new_notices(
+        context, options.name or default_stack_name(directory), found.detection
+    )
+    for note in (each for each in found.notes if is_new or each not in found.detection):
         context.output.print_to_stderr(note)
     file = await load_stack(context, sources, options, default_stack_name(directory))
     if options.env_files and found.programs:
@@ -154,7 +158,7 @@ async def _load_app(
     version = await asyncio.to_thread(compute_version_name, directory, context.clock)
     settings = SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
     commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
-    settings = settings._replace(commit=commit, commit_message=message, is_dirty=is_dirty)
+    settings = settings._replace(commit=commit, commit_message=message, is_dirty=is_dirty, notices=found.detection)
     return LoadedApp(file, settings, found.programs, _list_variable_names(file) - own)
 
 

@@ -96,6 +96,8 @@ class SourceDeploySettings(NamedTuple):
     commit: str = ""
     commit_message: str = ""
     is_dirty: bool = False
+    notices: tuple[str, ...] = ()
+    """The notices from before the build, which the next deployment omits."""
 
 
 class _EventReplay:
@@ -160,7 +162,7 @@ class Deployment:
         file, end, planner = await prepare_deployment(context, file, self.options)
         await warn_about_files(context, file.builds, is_app=app is not None)
         await self.check_is_current(file.name)
-        earlier = planner.snapshot.services
+        earlier = await list_stack_services(context, file.name, with_retained=True)  # Databases are retained.
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
         async with package_apps(
             context, file.builds, file.services, existing.values(), planner.snapshot.variables, scope
@@ -202,7 +204,7 @@ class Deployment:
             built=tuple(file.builds),
             input_digests=tuple(hash_inputs(file)),
             runtimes=self._report_runtimes(file, programs, is_app=app is not None),
-            notices=tuple(map(hash_notice, app.describe(programs))) if app else (),
+            notices=tuple(map(hash_notice, (*app.notices, *app.describe(programs)))) if app else (),
             commit=app.commit if app else "",
             commit_message=app.commit_message if app else "",
             is_dirty=app is not None and app.is_dirty,
