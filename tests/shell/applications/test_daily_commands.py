@@ -8,13 +8,16 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmbus import deploy_stack
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cli import run as run_command
+from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.variables_record import fetch_variables
 from tests.shell.applications.test_app_variables import server as server
 from tests.shell.applications.test_app_variables import with_client
@@ -150,3 +153,19 @@ def test_plan_replaces_no_task_of_unchanged_process_with_variables(swarmctl: Swa
     assert list(json.loads(swarmctl("stack plan --json --no-resolve-image -c next.yaml shop"))["effects"]) == [
         "shop_db"
     ]
+
+
+def test_renamed_clone_changes_application_only_when_deploy_selects_it(
+    swarmctl: Swarmctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(clone(tmp_path / "second", "shop"))
+    Path("stack.yaml").write_text((STACK % "shop").replace("web:1", "web:2"))
+    for command in "env set A=1", "run -- sh", "app restart":
+        assert "--app shop" in swarmctl(command, 1)
+    assert read_variables("shop") == {}
+    assert "second_web" in swarmctl("deploy --dry-run --no-resolve-image")
+    caller = CallerInfo(name="ci", role=UserRole.OPERATOR, stacks=("shop",))
+    monkeypatch.setattr("swarmbus.client.client.Client.whoami", AsyncMock(return_value=caller))
+    assert "shop_web" in swarmctl("deploy --dry-run --no-resolve-image")
+    swarmctl("env set --stable=0s A=1")
+    assert read_variables("shop") == {"A": "1"}

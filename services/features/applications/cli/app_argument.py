@@ -28,21 +28,21 @@ def get_named_app(flags: argparse.Namespace) -> str | None:
     return next(iter(names), None)
 
 
-async def resolve_app(context: Context, flags: argparse.Namespace) -> str:
+async def resolve_app(context: Context, flags: argparse.Namespace, *, is_read_only: bool = False) -> str:
     """Return the deployed application that the arguments name, or that of the current directory. Raises NotFound."""
     from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes  # noqa: PLC0415 - slow to import
 
     name = get_named_app(flags)
-    name = await require_directory_app(context) if name is None else name
+    name = await require_directory_app(context, is_read_only=is_read_only) if name is None else name
     await fetch_app_processes(context, name)
     return name
 
 
-async def require_directory_app(context: Context) -> str:
+async def require_directory_app(context: Context, *, is_read_only: bool = False) -> str:
     """Return the name of the current directory's application, which may not be deployed yet."""
     from swarmbus.features.applications.workflows.app_lookup import find_directory_app  # noqa: PLC0415 - slow to import
 
-    if name := await find_directory_app(context):
+    if name := await find_directory_app(context, is_read_only=is_read_only):
         return name
     hint = "use --app APP, or run the command in the application's directory; `swarmctl app ls` lists the applications"
     raise UsageError("the application's name is required", hint)
@@ -66,7 +66,7 @@ async def extract_apps(
     flags.refs = [each for each in flags.refs if each not in found]
     if flags.app is not None:
         found[flags.app] = await app_lookup.fetch_app_processes(context, flags.app)
-    elif uses_directory and (name := await app_lookup.find_directory_app(context)) in apps:
+    elif uses_directory and (name := await app_lookup.find_directory_app(context, is_read_only=True)) in apps:
         found[name] = apps[name]
     return found
 

@@ -24,7 +24,7 @@ from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode
 from swarmbus.features.applications.core.build_hints import retrying_with
 from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.detection.procfile import PROCFILE
-from swarmbus.features.applications.workflows.app_lookup import warn_about_related_apps
+from swarmbus.features.applications.workflows.app_lookup import choose_deploy_name
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_stack_file import find_stack_file
 from swarmbus.features.applications.workflows.source.directory_deploy import (
@@ -125,6 +125,8 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     if flags.print:
         await _print_stack_file(context, flags)
         return CommandExitCode.OK
+    if not (flags.name or flags.ttl or flags.compose_file or flags.replace):
+        flags.name = await choose_deploy_name(context, Path())
     options = DeployOptions(
         name=flags.name or "",
         environment=os.environ,
@@ -140,8 +142,6 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     )
     files = [Path(each) for each in flags.compose_file]
     offer = _create_offer(context, flags)
-    if not (flags.name or flags.ttl or files or flags.rollback or flags.to):
-        await warn_about_related_apps(context, Path())
     if flags.dry_run:
         file, _ = await load_app_directory(context, Path(), options, offer, files, is_dry_run=True)
         return await show_plan(context, flags, file, options, offer.planned_steps)

@@ -42,13 +42,15 @@ from swarmbus.spec.stack.variables import read_literal_env_file
 from swarmbus.spec.suggestions import find_closest_name
 
 
-async def _select_app(context: Context, flags: argparse.Namespace, positional: str | None) -> str:
+async def _select_app(
+    context: Context, flags: argparse.Namespace, positional: str | None, *, is_read_only: bool = False
+) -> str:
     """Return the application. Only a positional name or the directory can select one that doesn't exist yet."""
     if positional is not None:
         check_stack_name(positional, "APP")
         return positional
     if flags.app is None:
-        return await require_directory_app(context)
+        return await require_directory_app(context, is_read_only=is_read_only)
     check_stack_name(flags.app, "--app")
     if not await _is_known_app(context, flags.app):
         await fetch_app_processes(context, flags.app)
@@ -69,7 +71,7 @@ async def _is_directory_variable(context: Context, name: str) -> bool:
     """Return whether a name is a variable of the directory's application, and can't be an application."""
     if not await _is_known_app(context, name):
         with suppress(FailedPrecondition):
-            app = await find_directory_app(context)
+            app = await find_directory_app(context, is_read_only=True)
             return bool(app) and name in (await fetch_variables(context.client, app)).environment
     return False
 
@@ -142,7 +144,7 @@ def _add_list_arguments(parser: CommandParser) -> None:
 
 
 async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
-    app = await _select_app(context, flags, get_named_app(flags))
+    app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     variables, services = (
         await fetch_variables(context.client, app),
         await list_stack_services(context, app),
@@ -171,7 +173,7 @@ def _add_get_arguments(parser: CommandParser) -> None:
 
 
 async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
-    app = await _select_app(context, flags, get_named_app(flags))
+    app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     if await context.get_role() is UserRole.VIEWER:
         raise PermissionDenied("viewers cannot read the values of variables")
     if (value := (await fetch_variables(context.client, app)).environment.get(flags.name)) is None:

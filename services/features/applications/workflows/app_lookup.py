@@ -27,6 +27,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.context import Context
@@ -62,11 +63,12 @@ async def fetch_app_processes(context: Context, app: str) -> list[Service]:
     raise error
 
 
-async def find_directory_app(context: Context, directory: Path = Path()) -> str:
+async def find_directory_app(context: Context, directory: Path = Path(), *, is_read_only: bool = False) -> str:
     """Return the name of the application that a directory belongs to, or an empty string outside any project.
 
     If the project isn't deployed, this is the name that it would get. Raises FailedPrecondition if that name belongs to
-    a different application, or if several applications with other names were deployed from this source.
+    a different application, or if several applications with other names were deployed from this source. Unless
+    ``is_read_only`` is set, it also does if ``deploy`` may be meant to create a second one, as for staging.
     """
     try:
         directory = await asyncio.to_thread(directory.resolve)
@@ -84,8 +86,12 @@ async def find_directory_app(context: Context, directory: Path = Path()) -> str:
         # A stack file with another name, as on a branch for staging, doesn't describe the repository's application.
         related = await list_related_apps(context, origins, origin._replace(repositories=()) if declared else origin)
         if len(related) == 1:
-            context.output.print_to_stderr(f"using application {related[0]}, which was deployed from this source")
-            return related[0]
+            (app,) = related
+            is_renamed = origins[app].endswith(origin.location) and not app.startswith(f"{name}-")
+            if is_read_only or (not declared and (is_renamed or await _is_outside_scope(context, name))):
+                context.output.print_to_stderr(f"using application {app}, which was deployed from this source")
+                return app
+            raise _build_choice_error(f"this source is deployed as {app}, but this directory deploys {name}", app)
         if related:
             raise _build_choice_error(f"several applications were deployed from this source: {', '.join(related)}")
         if is_root and known is not None:
@@ -95,15 +101,28 @@ async def find_directory_app(context: Context, directory: Path = Path()) -> str:
     return ""
 
 
-async def warn_about_related_apps(context: Context, directory: Path) -> None:
-    """Warn that a clone with another name deploys a second application. That is allowed, as for staging."""
+async def choose_deploy_name(context: Context, directory: Path) -> str:
+    """Return the repository's only application if the user may not create the directory's, or else an empty string.
+
+    For other users, a clone with another name deploys a second application, as for staging, with a warning.
+    """
     declared, origin, _ = await asyncio.to_thread(_inspect_directory, directory)
     name, origins = declared or default_stack_name(directory), await fetch_app_origins(context)
-    if name and name not in origins and (related := await list_related_apps(context, origins, origin)):
-        context.output.print_to_stderr(
-            f"warning: this source is already deployed as {', '.join(related)}, but this directory has another name\n"
-            f"  hint: to update that application, run `swarmctl deploy --name {related[0]}`"
-        )
+    if not name or name in origins or not (related := await list_related_apps(context, origins, origin)):
+        return ""
+    if len(related) == 1 and not declared and await _is_outside_scope(context, name):
+        context.output.print_to_stderr(f"using application {related[0]}, which was deployed from this source")
+        return related[0]
+    context.output.print_to_stderr(
+        f"warning: this source is already deployed as {', '.join(related)}, but this directory has another name\n"
+        f"  hint: to select {related[0]}, use `swarmctl deploy --name {related[0]}`"
+    )
+    return ""
+
+
+async def _is_outside_scope(context: Context, stack: str) -> bool:
+    allowed = (await context.client.whoami()).stacks
+    return bool(allowed) and not matches_any_stack(stack, allowed)
 
 
 async def fetch_app_origins(context: Context) -> dict[str, str]:
@@ -125,7 +144,7 @@ def _inspect_directory(directory: Path) -> tuple[str, AppOrigin, bool]:
     return declared, detect_app_origin(directory), is_root
 
 
-def _build_choice_error(reason: str) -> FailedPrecondition:
+def _build_choice_error(reason: str, app: str = "APP") -> FailedPrecondition:
     error = FailedPrecondition(reason)
-    error.add_note("specify the application with --app APP")
+    error.add_note(f"specify the application with --app {app}")
     return error

@@ -29,14 +29,9 @@ _DNS_PROBLEMS = {
 def _add_domain_arguments(parser: CommandParser) -> None:
     actions = ("add", "rm", "remove", "ls", "list")
     parser.add_argument("action", nargs="?", choices=actions, metavar="add|rm|ls", help="operation (default ls)")
-    parser.add_argument("hosts", nargs="*", metavar="HOST", help="DNS name, such as shop.example.org")
+    terms = "in a cluster without an ACME server, adding one accepts the terms of service of Let's Encrypt"
+    parser.add_argument("hosts", nargs="*", metavar="HOST", help=f"DNS name, such as shop.example.org; {terms}")
     add_app_argument(parser)
-    parser.add_argument(
-        "--acme-contact",
-        metavar="EMAIL",
-        help="contact address for Let's Encrypt, whose terms of service you accept by adding a domain to a cluster "
-        "without an ACME server",
-    )
     add_format_flags(parser)
     add_deploy_wait_flags(parser, is_app=True)
 
@@ -46,12 +41,10 @@ async def _run_domain(context: Context, flags: argparse.Namespace) -> CommandExi
     if is_list == bool(flags.hosts):
         reason = f"unexpected argument {flags.hosts[0]!r}" if is_list else "a host name is required"
         raise UsageError(reason, "use `swarmctl app domain add HOST`, and --app APP for another application")
-    if flags.acme_contact and flags.action != "add":
-        raise UsageError("--acme-contact applies only to `swarmctl app domain add HOST`")
-    hosts, app = list(map(parse_domain, flags.hosts)), await resolve_app(context, flags)
+    hosts, app = list(map(parse_domain, flags.hosts)), await resolve_app(context, flags, is_read_only=is_list)
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
     if flags.action == "add":
-        await domains.add_domains(deployment, app, hosts, contact=flags.acme_contact or "")
+        await domains.add_domains(deployment, app, hosts)
     elif hosts:
         await domains.remove_domains(deployment, app, hosts)
     if deployment.failures:
@@ -86,7 +79,7 @@ def _add_maintenance_arguments(parser: CommandParser) -> None:
 
 
 async def _run_maintenance(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    app, output = await resolve_app(context, flags), context.output
+    app, output = await resolve_app(context, flags, is_read_only=flags.mode is None), context.output
     if flags.mode is None:
         output.print_line("on" if is_in_maintenance((await domains.fetch_site(context, app)).spec) else "off")
         return CommandExitCode.OK

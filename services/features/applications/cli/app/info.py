@@ -49,7 +49,7 @@ def _add_info_arguments(parser: CommandParser) -> None:
 
 
 async def _show_app(context: Context, flags: argparse.Namespace) -> None:
-    app, release = await fetch_app_info(context, await resolve_app(context, flags)), ""
+    app, release = await fetch_app_info(context, await resolve_app(context, flags, is_read_only=True)), ""
     if last := app.release:
         by = format_actor(last.by, await context.fetch_node_names(), last.account, for_script=False)
         release = f"{last.number}, {last.state}: {last.source}, {format_timestamp(last.started_at)}, by {by}"
@@ -82,7 +82,7 @@ def _format_deployers(app: AppInfo) -> str:
 
 
 async def _open_app(context: Context, flags: argparse.Namespace) -> None:
-    app = await fetch_app_info(context, await resolve_app(context, flags))
+    app = await fetch_app_info(context, await resolve_app(context, flags, is_read_only=True))
     if not app.url:
         error = FailedPrecondition(f"application {app.name} has no URL")
         error.add_note(f"`swarmctl stack services {app.name}` lists its published ports")
