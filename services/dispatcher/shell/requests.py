@@ -22,6 +22,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
+from swarmbus.dispatcher.core.control.certificate_orders import with_default_acme_server
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.stack_labels import check_stack_label
@@ -292,7 +293,7 @@ class RequestProcessor:
         def evaluate_and_authorize() -> RequestResult:
             if context.method in _SELF_AUTHORIZING_METHODS:
                 return evaluate()
-            return self.permissions(context).evaluate(evaluate, request)
+            return with_default_acme_server(self.state, self.permissions(context).evaluate(evaluate, request))
 
         async with self._get_user_lock(context), self._lock_conflicting_requests(context.method):
             return await self._commit_with_retries(context, evaluate_and_authorize)

@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cli.app import domain
 from swarmbus.features.applications.workflows import domains
 from swarmbus.features.releases.workflows.previews.hostnames import check_hostnames
-from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.messages.control import CREATE_SERVICE, CallerInfo, CreateServiceRequest
+from swarmbus.kit.errors import InvalidArgument, SwarmError
+from swarmbus.kit.messages.control import CREATE_SERVICE, CreateServiceRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
-from swarmbus.kit.model.cluster_specs import LETS_ENCRYPT
+from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT, AcmeConfig
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.applications.test_deploy_setup import STACK, Capture, deploy, read_stored, server
-from tests.support.components.user_requests import SITE_OPERATOR, Manager, build_account, build_spec, build_state
+from tests.support.components.user_requests import (
+    CLUSTER,
+    SITE_OPERATOR,
+    Manager,
+    build_account,
+    build_spec,
+    build_state,
+)
 from tests.support.fakes.control_server import ControlServer
 from tests.support.running import run_async
 
@@ -39,25 +47,24 @@ def write_stack(host: str) -> None:
     Path("stack.yaml").write_text(STACK.replace('"80"', f"{{target: 80, published: 80, x-ingress: {{host: {host}}}}}"))
 
 
-def test_first_domain_selects_acme_server_and_states_terms(
-    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+@pytest.mark.parametrize("stacks", [(), ("shop",)])
+def test_first_domain_states_terms_of_default_acme_server(
+    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture, stacks: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr(domains, "change_settings", release := AsyncMock())
     assert deploy("--setup") == 0
+    caller = replace(SITE_OPERATOR, stacks=stacks)
+    monkeypatch.setattr("swarmbus.client.client.Client.whoami", AsyncMock(return_value=caller))
     assert main(ADD) == 0
     assert "terms of service" in capsys.readouterr().err
-    assert server.state.cluster.spec.acme.directory == LETS_ENCRYPT
     assert release.call_args.args[3]["SITE_URL"] == "https://a.test"
 
 
-@pytest.mark.parametrize("cause", ["disabled", "operator", "taken", "rejected"])
+@pytest.mark.parametrize("cause", ["disabled", "taken", "rejected"])
 def test_rejected_domain_changes_nothing(server: ControlServer, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     assert deploy("--setup") == 0
     if cause == "disabled":
         assert main(["cluster", "update", "--acme-directory", ""]) == 0
-    elif cause == "operator":
-        caller = CallerInfo(name="ci", role=UserRole.OPERATOR)
-        monkeypatch.setattr("swarmbus.client.client.Client.whoami", AsyncMock(return_value=caller))
     elif cause == "taken":
         write_stack("A.test")
         assert main(["deploy", "--name", "other", "--detach"]) == 0
@@ -98,5 +105,23 @@ def test_operator_gets_only_hosts_that_no_hidden_stack_serves() -> None:
             await check_hostnames(context, StackFile(name="site", services=(taken,)))
         await check_hostnames(context, StackFile(name="site", services=(free,)))
         await send(CREATE_SERVICE, CreateServiceRequest(spec=free))
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("case", ["first", "configured", "disabled", "other stack", "port option"])
+def test_operators_domain_selects_acme_server_only_when_admin_made_no_choice(case: str) -> None:
+    acme = CLUSTER.spec.acme if case == "configured" else AcmeConfig()
+    annotations = replace(CLUSTER.spec.annotations, labels={ACME_DISABLED_LABEL: "true"} if case == "disabled" else {})
+    cluster = replace(CLUSTER, spec=replace(CLUSTER.spec, acme=acme, annotations=annotations))
+    manager = Manager(build_state(build_account(SITE_OPERATOR), cluster))
+    spec = with_domains(build_spec("other_web" if case == "other stack" else "site_web", "0"), ["a.test"])
+    spec = build_spec("site_web", "443,host=a.test,tls=auto") if case == "port option" else spec
+
+    async def scenario() -> None:
+        with nullcontext() if case in {"first", "configured"} else pytest.raises(SwarmError):
+            await manager.send(SITE_OPERATOR, CREATE_SERVICE, CreateServiceRequest(spec=spec))
+        found = manager.state.cluster.spec.acme.directory
+        assert found == (LETS_ENCRYPT if case == "first" else acme.directory)
 
     run_async(scenario())

@@ -5,11 +5,8 @@ Each function returns False if no process changes. Processes that fail are recor
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import reduce
-
-from msgspec.structs import replace
 
 from swarmbus.features.applications.core.derived_values import is_address_list, is_address_variable, lists_host
 from swarmbus.features.applications.core.domain_names import parse_domain
@@ -19,14 +16,14 @@ from swarmbus.features.applications.workflows.checks.allowed_hosts import append
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
 from swarmbus.features.releases.interface.deploying import Deployment
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT
 from swarmbus.kit.model.networking.ingress import ANY, get_acme_hosts_by_secret, get_routed_hostnames
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_domains import is_in_maintenance, with_domains, without_domains
+from swarmbus.kit.model.workloads.app_domains import PROXY_LABEL, is_in_maintenance, with_domains, without_domains
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, describe_routing_entry
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
@@ -41,8 +38,8 @@ async def fetch_site(context: Context, app: str) -> Service:
     return site
 
 
-async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, contact: str = "") -> bool:
-    """Serve a site at these hosts over HTTPS. ``contact`` is the email address for a new ACME account."""
+async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
+    """Serve a site at these hosts over HTTPS. If necessary, the leader selects the default ACME server."""
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
     site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
     new = {*hosts} - _list_hosts(site.spec)
@@ -51,8 +48,15 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *,
             error = FailedPrecondition(f"cannot add {min(taken)} to {app}: service {other.name} already serves it")
             error.add_note("remove it there first, or choose another name")
             raise error
-    async with _provide_acme_server(deployment, with_domains(site.spec, hosts), contact):
-        return await _change_domains(deployment, app, site, variables, add=hosts)
+    routed, note = with_domains(site.spec, hosts), context.output.print_to_stderr
+    if get_acme_hosts_by_secret(routed):
+        await _check_acme_server(context)
+    is_changed = await _change_domains(deployment, app, site, variables, add=hosts)
+    if not deployment.failures and PROXY_LABEL in routed.annotations.labels.keys() - site.spec.annotations.labels:
+        note(
+            "gateways now replace X-Forwarded headers: behind your own proxy or CDN, set the port option trusted-proxy"
+        )
+    return is_changed
 
 
 async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
@@ -93,34 +97,20 @@ def _list_hosts(spec: ServiceSpec) -> set[str]:
     return {host for port in list_served_ports(spec) for host in get_routed_hostnames(port.ingress)} - {ANY}
 
 
-@asynccontextmanager
-async def _provide_acme_server(deployment: Deployment, spec: ServiceSpec, contact: str) -> AsyncIterator[None]:
-    """Select Let's Encrypt if the cluster never had an ACME server, and revert that if no release starts."""
-    context, clusters = deployment.context, deployment.context.client.clusters
-    cluster, command = await clusters.get(), f"`swarmctl cluster update --acme-directory {LETS_ENCRYPT}`"
-    old, terms = cluster.spec.acme, "its terms of service: https://letsencrypt.org/repository/"
-    if old.directory or not get_acme_hosts_by_secret(spec):
-        if contact and contact != old.contact:
-            hint = "omit it, or change the address with `swarmctl cluster update --acme-contact ADDRESS`"
-            raise InvalidArgument.at("--acme-contact", "applies only to the cluster's first domain", hint=hint)
-        yield
+async def _check_acme_server(context: Context) -> None:
+    """State the terms of the default ACME server if it applies. Raises FailedPrecondition if ACME is turned off."""
+    cluster, terms = await context.client.clusters.get(), "its terms of service: https://letsencrypt.org/repository/"
+    if cluster.spec.acme.directory:
         return
-    is_disabled = cluster.acme_account is not None or ACME_DISABLED_LABEL in cluster.spec.annotations.labels
-    if is_disabled or await context.get_role() is not UserRole.ADMIN:
-        reason = "an admin has turned off automatic certificates" if is_disabled else "the cluster has no ACME server"
-        error = FailedPrecondition(f"cannot order a certificate: {reason}")
+    if (await context.client.whoami()).stacks:  # The cluster's settings are hidden from this user.
+        context.output.print_to_stderr(f"a cluster without an ACME server selects Let's Encrypt, which accepts {terms}")
+        return
+    if cluster.acme_account is not None or ACME_DISABLED_LABEL in cluster.spec.annotations.labels:
+        command = f"`swarmctl cluster update --acme-directory {LETS_ENCRYPT}`"
+        error = FailedPrecondition("cannot order a certificate: an admin has turned off automatic certificates")
         error.add_note(f"an admin can select Let's Encrypt with {command}, which accepts {terms}")
         raise error
-    new = replace(old, directory=LETS_ENCRYPT, contact=contact)
-    await clusters.update(cluster.id, lambda each: replace(each, acme=new) if each.acme == old else each)
     context.output.print_to_stderr(f"using Let's Encrypt for the cluster's certificates, which accepts {terms}")
-    try:
-        yield
-    except (InvalidArgument, FailedPrecondition, PermissionDenied):
-        if not deployment.number:
-            with suppress(SwarmError):
-                await clusters.update(cluster.id, lambda each: replace(each, acme=old) if each.acme == new else each)
-        raise
 
 
 async def _change_domains(
