@@ -3,6 +3,7 @@
     python -m tests.bench.broken_release
 
 One node in a network namespace runs a native process. A client sends a request every 10 ms, each on a new connection.
+With start-first, the check has a deadline of 10 seconds.
 """
 
 from __future__ import annotations

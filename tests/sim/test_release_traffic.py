@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from tests.sim.test_release_verification import JOB, PORT, ROLLBACK, User, check, program
 
 INTERVAL_S = 0.05
@@ -16,7 +17,8 @@ INTERVAL_S = 0.05
 
 def web(replicas: int = 1, update: dict[str, Any] | None = None, **variables: object) -> dict[str, Any]:
     size = {"replicas": replicas} if replicas else {"mode": "global"}
-    return program(PORT, {"deploy": {**size, "update_config": update or {"order": "start-first"}}}, **variables)
+    verify = {"x-verify": {"timeout": "10s"}} if variables.get("STATUS") == 500 and not update else {}
+    return program(PORT, verify, {"deploy": {**size, "update_config": update or {"order": "start-first"}}}, **variables)
 
 
 @asynccontextmanager
@@ -38,10 +40,10 @@ async def visit(user: User) -> AsyncIterator[list[str | None]]:
         await asyncio.wait([sending])
 
 
-async def start_held_release(user: User, service: dict[str, Any]) -> None:
-    """Start a release of version 2, and kill its command while the new task waits for its check."""
+async def start_held_release(user: User, service: dict[str, Any], run: str = "web:2") -> None:
+    """Start a release, and kill its command while the new task waits for its check."""
     deploying = asyncio.create_task(user.deploy(ROLLBACK, web=service))
-    await user.wait_for_run("web:2")
+    await user.wait_for_run(run)
     await asyncio.sleep(2)
     deploying.cancel()
     await asyncio.wait([deploying])
@@ -105,6 +107,51 @@ def test_each_slow_replica_gets_requests_only_when_it_is_ready() -> None:
     check(scenario)
 
 
+def test_held_task_reports_errors_once_and_has_whole_deadline() -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(web=web())
+        async with visit(user) as responses:
+            output = await user.deploy(ROLLBACK, web=web(V=2, WARM_S=30, WARM_STATUS=500))
+            await start_held_release(user, web(V=3, WARM_S=999, WARM_STATUS=500), "web:3")
+            await user.deploy(ROLLBACK, web=web(V=4), release=program(JOB, RUN_S=3))
+        assert output.count("the old version keeps serving") == 1
+        assert user.took_s < 40
+        assert set(responses) == {"web:1", "web:2", "web:4"}
+
+    check(scenario)
+
+
+def test_hold_covers_restart_and_ends_in_maintenance_mode_or_without_replicas() -> None:
+    def site(version: int, replicas: int = 1) -> dict[str, Any]:
+        service = web(V=version, WARM_S=12, WARM_STATUS=500)
+        return {**service, "deploy": {**service["deploy"], "replicas": replicas, "labels": {PROGRAM: "here"}}}
+
+    async def scenario(user: User) -> None:
+        await user.deploy(web=site(1))
+        async with visit(user) as responses:
+            await user.run("app restart shop")
+        assert set(responses) == {"web:1"}
+        await user.run("app maintenance -a shop on")
+        await user.deploy(ROLLBACK, web=site(2))
+        await user.run("app maintenance -a shop off")
+        await user.deploy(ROLLBACK, web=site(3, 0))
+        await user.run("app scale -a shop web=1")
+        assert await user.cluster.request("GET", "/") == "web:3"
+        await user.run("app scale -a shop web=2")
+
+    check(scenario)
+
+
+def test_rollback_to_zero_replicas_waits_for_no_response() -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(web=web())
+        await user.deploy(web=program(PORT, {"deploy": {"replicas": 0}}))
+        await user.deploy(ROLLBACK, 1, web=program(PORT, V=2, STATUS=500))
+        assert user.took_s < 60
+
+    check(scenario)
+
+
 def test_hold_survives_killed_command_and_new_leader() -> None:
     async def scenario(user: User) -> None:
         await user.deploy(web=web())
@@ -140,7 +187,7 @@ def test_canary_gets_its_share_only_after_check() -> None:
         canary = {"x-canary": "50%:manual"}
         await user.deploy(web=web(2, canary))
         async with visit(user) as responses:
-            await user.deploy(ROLLBACK, 1, web=web(2, canary, V=2, STATUS=500))
+            await user.deploy(f"{ROLLBACK} --timeout 15s", 1, web=web(2, canary, V=2, STATUS=500))
             await user.deploy(ROLLBACK, web=web(2, canary, V=3, WARM_S=10))
         assert set(responses) == {"web:1", "web:3"}
         await user.run("service promote shop_web")

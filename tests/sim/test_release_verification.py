@@ -69,8 +69,9 @@ def check(scenario: Callable[[User], Awaitable[None]]) -> None:
 def test_slow_starter_is_retried_until_its_deadline() -> None:
     async def scenario(user: User) -> None:
         assert "app is available at" in await user.deploy(app=program(PORT, LISTEN_S=40))
-        for slow in {"WARM_S": 60}, {"WARM_S": 40, "WARM_STATUS": 502}, {"LISTEN_S": 70}:
-            output = await user.deploy(ROLLBACK, app=program(PORT, **slow))
+        for slow in {"WARM_S": 60}, {"WARM_S": 40, "WARM_STATUS": 500}, {"LISTEN_S": 70}:
+            held = {"deploy": {"update_config": {"order": "start-first"}}} if "WARM_STATUS" in slow else {}
+            output = await user.deploy(ROLLBACK, app=program(PORT, held, **slow))
             assert "retrying for up to 120 s" in output
             assert "app: GET / returned 200" in output
         output = await user.deploy(ROLLBACK, 1, app=program(PORT, {"x-verify": {"timeout": "20s"}}, LISTEN_S=70, V=5))

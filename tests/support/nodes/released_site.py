@@ -32,6 +32,7 @@ services:
     build: .
     command: python3 server
     ports: ["{port}:8000"]
+    {verify}
     healthcheck: {{test: [TCP, "8000"], interval: 2s, start_period: 60s}}
     deploy: {{replicas: {replicas}, update_config: {{order: {order}, failure_action: rollback}}}}
 """
@@ -47,7 +48,10 @@ class ReleasedSite:
         self.node.remote_api, self.node.wrapper = f"{hosts.address(0)}:4242", hosts.wrapper(0)
         self.node.start()
         directory.mkdir()
-        (directory / "stack.yaml").write_text(STACK_FILE.format(port=PORT, order=order, replicas=replicas))
+        verify = f"x-verify: {{timeout: {scaled(10):.0f}s}}" if order == "start-first" else ""
+        (directory / "stack.yaml").write_text(
+            STACK_FILE.format(port=PORT, verify=verify, order=order, replicas=replicas)
+        )
 
     def deploy(self, page: str, code: int = 0) -> str:
         """Deploy a version whose start page is this Python expression."""

@@ -57,6 +57,13 @@ class ReportFailure(Struct, frozen=True):
     error: SwarmError
 
 
+class ReportHeldTask(Struct, frozen=True):
+    """Shows the output of a task that returns errors, and that gets no traffic while it is retried."""
+
+    service: Service
+    failure: PortFailure
+
+
 class Probe(Struct, frozen=True):
     """Starts the check of a port in the background. A later snapshot has the result."""
 
@@ -133,7 +140,17 @@ class Undo(Struct, frozen=True):
 
 
 Request = Observe | Apply | Resume | ApplyBackups | Prune | Explain | CheckSettings | Inspect | Undo
-Action = Save | Note | SetInterruptText | ReportApplied | ReportVerifying | ShowProgress | ReportFailure | Probe
+Action = (
+    Save
+    | Note
+    | SetInterruptText
+    | ReportApplied
+    | ReportVerifying
+    | ShowProgress
+    | ReportFailure
+    | ReportHeldTask
+    | Probe
+)
 
 # -- events -----------------------------------------------------------------------------------------------------------
 

@@ -21,9 +21,7 @@ WATCH_S: Final = 15.0
 DEADLINE_S: Final = RECOVERY_S
 """How long a service has to pass a check, or to recover from a crash, unless the user sets another time."""
 ERRORS_S: Final = 5.0
-"""How long a port that worked before can return an error such as 500."""
-HELD_ERRORS_S: Final = 10.0
-"""The same limit while the previous version gets all the traffic."""
+"""How long a port that worked before can return an error such as 500 to its clients."""
 STALL_S: Final = 600.0
 """How long a service can make no progress, beyond the delays in its own spec. Kubernetes has the same default."""
 LONG_WORK_S: Final = 3600.0
@@ -54,9 +52,9 @@ def get_deadline(spec: ServiceSpec, plan: ReleasePlan) -> float:
     return get_verify_settings(spec).timeout_s or (DEADLINE_S if plan.timeout_s is None else plan.timeout_s)
 
 
-def get_error_limit(spec: ServiceSpec, plan: ReleasePlan, *, is_held: bool) -> float:
+def get_error_limit(spec: ServiceSpec) -> float:
     """Return the seconds of server errors that fail a service. ``--timeout`` doesn't prolong errors that visitors get."""
-    return get_verify_settings(spec).timeout_s or ((plan.timeout_s or HELD_ERRORS_S) if is_held else ERRORS_S)
+    return get_verify_settings(spec).timeout_s or ERRORS_S
 
 
 def get_recovery_deadline(spec: ServiceSpec, plan: ReleasePlan) -> float:

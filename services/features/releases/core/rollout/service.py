@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout import limits
 from swarmbus.features.releases.core.rollout.crashes import CrashCount
-from swarmbus.features.releases.core.rollout.events import Action, Note, Probe, Resume, Snapshot
+from swarmbus.features.releases.core.rollout.events import Action, Note, Probe, ReportHeldTask, Resume, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, TaskFailure
 from swarmbus.features.releases.core.rollout.ports import HostRules, PortChecks
+from swarmbus.features.releases.core.rollout.rollback import keeps_deployment
 from swarmbus.features.releases.core.rollout.service_states import (
     Baseline,
     Checks,
@@ -311,7 +312,12 @@ class ServiceRelease:
         create = partial(self._create_port_checks, state.version, snapshot)
         failure = checks.advance(now, targets, create, is_stack_ready=others.is_stack_ready())
         is_served = any(is_reachable(snapshot, x) and x.id not in checks.ports for x in snapshot.tasks[self.name])
-        errors, limit_s = self._find_errors(state.version, checks.ports, others, is_held=checks.is_held and is_served)
+        errors, limit_s = self._find_errors(state.version, checks.ports, others)
+        if checks.is_held and is_served:  # No client gets these errors, so a slow starter has its whole deadline.
+            if errors and errors.waited_s >= limits.ERRORS_S and not (failure or checks.has_reported_errors):
+                checks.has_reported_errors = True
+                self._out.append(ReportHeldTask(state.version.service, errors))
+            errors = None
         if failure := failure or (errors if errors and errors.waited_s >= limit_s else None):
             state.checks = Checks(ports=checks.ports[failure.task_id])
             self.fail(failure)
@@ -330,15 +336,16 @@ class ServiceRelease:
         )
 
     def _find_errors(
-        self, version: Version, targets: Container[TaskId], others: OtherServices, *, is_held: bool = False
+        self, version: Version, targets: Container[TaskId], others: OtherServices
     ) -> tuple[PortFailure | None, float]:
-        """Return the server errors that no other service's start explains, and how long they may last."""
+        """Return the server errors that no slow start explains, and how long they may last."""
         self._errors.retain(targets)
         errors = self._errors.find_longest(version.baseline.ports)
-        if errors is not None and others.has_unready_peer():
+        # Scaling or restarting starts a version that has worked, so its errors are likely to end.
+        if errors is not None and (keeps_deployment(self._plan, self.step) or others.has_unready_peer()):
             self._errors.restart()
             errors = None
-        return errors, limits.get_error_limit(version.service.spec, self._plan, is_held=is_held)
+        return errors, limits.get_error_limit(version.service.spec)
 
     def _send_probes(self, actions: Iterable[Action], errors: PortFailure | None, limit_s: float) -> None:
         for action in actions:
@@ -410,7 +417,7 @@ class ServiceRelease:
                 self._has_passed = self.task_checks is not None and watched <= self.task_checks.passed
                 checks, self.task_checks = state.checks or Checks(), None
                 self.state = Verifying(state.version, progress, state.tasks_progress, checks, now, watched)
-            elif any(each > Reach.REFUSED for each in state.version.baseline.ports.values()):
+            elif progress.desired and any(each > Reach.REFUSED for each in state.version.baseline.ports.values()):
                 self.state = Rechecking(state.version, progress, now)
             else:
                 self.state = Restored(state.version, progress)

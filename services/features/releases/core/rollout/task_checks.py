@@ -57,6 +57,7 @@ class TaskChecks:
         self.ports: dict[TaskId, PortChecks] = {}
         """The checks of the running tasks that haven't passed."""
         self.checked_at = 0.0
+        self.has_reported_errors = False
         self._started_at: dict[TaskId, float] = {}
         self._notes: dict[TaskId, Note] = {}
         self._has_noted = False

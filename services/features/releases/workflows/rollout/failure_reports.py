@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
-from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
+from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES, get_deadline
 from swarmbus.features.releases.core.steps import has_rollback_state, has_step_result
 from swarmbus.features.releases.records import HintScope, ReleasePlan
 from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.features.releases.workflows.stack.versions import format_short_image
-from swarmbus.kit.errors import NotFound
+from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
@@ -43,6 +44,15 @@ async def describe_failure(
     if isinstance(failure, PortFailure):
         return await _describe_port_failure(context, service, failure, plan)
     return await _describe_task_failure(context, service, failure, plan)
+
+
+async def describe_held_task(context: Context, service: Service, failure: PortFailure, plan: ReleasePlan) -> list[str]:
+    """Return the lines that show a new task's errors before its deadline."""
+    report = StartupFailed(f"warning: {service.name}: the new task returns errors, so the old version keeps serving")
+    with suppress(SwarmError):
+        _add_log_lines(report, service.spec, await _fetch_log_lines(context, failure.task_id), plan.hint_scope)
+    report.add_note("  hint: if it isn't only starting, press Ctrl-C and deploy a fix, which replaces this release")
+    return [str(report), *report.__notes__]
 
 
 async def _describe_task_failure(
@@ -181,6 +191,8 @@ async def _describe_port_failure(
         error.add_note(
             "  hint: if it needs longer to start, use --timeout, or set `x-verify: {timeout: 5m}` for the service"
         )
+    elif result.is_server_error and failure.waited_s < get_deadline(service.spec, plan):
+        error.add_note("  hint: if it returns errors while it starts, set `x-verify: {timeout: 2m}` for the service")
     spec = service.spec
     may_overlap = spec.update.order is UpdateOrder.START_FIRST or spec.update.canary
     if service.previous_spec is not None and not may_overlap and not spec.task.container.mounts:

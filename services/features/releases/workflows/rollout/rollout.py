@@ -17,7 +17,7 @@ from swarmbus.features.releases.records import ReleasePlan, ReleaseStatus
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs
 from swarmbus.features.releases.workflows.rollout.checks_part import check_settings, has_settings, load_host_rules
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
-from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
+from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure, describe_held_task
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.rollout.steps import apply_service_step, skip_canary
@@ -106,6 +106,9 @@ class Rollout:
                 self._show_progress(action.progress)
             case events.ReportFailure():
                 self._observer.on_service_failed(action.name, action.error)
+            case events.ReportHeldTask():
+                for line in await describe_held_task(self._context, action.service, action.failure, self._plan):
+                    self._context.output.print_to_stderr(line)
             case events.Probe():
                 reader.start_probe(action)
             case _:
