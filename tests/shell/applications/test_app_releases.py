@@ -149,10 +149,9 @@ def test_maintenance_applies_to_broken_site_and_survives_changes_of_code(run: An
         await change_settings(started := command(blog), "blog", "maintenance on", {MAINTENANCE_KEY: ""})
         assert started.is_complete
         await deploy(blog, process("v2", ports=["80"]))
-        for expected in True, False:
-            await blog.roll_back()
-            assert (blog.images(), is_in_maintenance(blog.spec("web"))) == ({"web": "v1"}, expected)
-            assert (await fetch_variables(blog.client, "blog")).settings.maintenance is expected
+        await blog.roll_back()
+        assert (blog.images(), is_in_maintenance(blog.spec("web"))) == ({"web": "v1"}, True)
+        assert (await fetch_variables(blog.client, "blog")).settings.maintenance
 
     run(test)
 

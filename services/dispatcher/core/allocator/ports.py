@@ -27,6 +27,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.state.ports import get_published_ports
 
 PORT_FIRST = DYNAMIC_PORTS[0]
 PORT_LAST = DYNAMIC_PORTS[-1]
@@ -57,7 +58,7 @@ class PortAllocator:
                 earlier = get_stack_history().map_allocated_ports(view) if earlier is None else earlier
                 number = earlier.get((service.name, key))
                 if number is None or not (
-                    _is_free(view, number, port.protocol, allocated) or _is_released(service, port, number)
+                    _is_free(view, number, port.protocol, allocated) or _is_released(view, service, port, number)
                 ):
                     reserved = allocated | {(each, protocol) for (_, (_, protocol, _, _)), each in earlier.items()}
                     number = self._find_next_free_port(view, port.protocol, reserved)
@@ -83,15 +84,11 @@ def _is_free(view: PlannerView, number: int, protocol: Protocol, allocated: Allo
     return (number, protocol) not in allocated and not view.port_is_taken(number, protocol)
 
 
-def _is_released(service: Service, port: PortConfig, number: int) -> bool:
+def _is_released(view: PlannerView, service: Service, port: PortConfig, number: int) -> bool:
     """Return whether a service has a number only for itself, and its new spec no longer requests that number."""
-    held = () if service.endpoint is None else service.endpoint.spec.ports
-    is_own = any((x.published_port, x.protocol) == (number, port.protocol) and _is_exclusive(x) for x in held)
-    return is_own and all(each.published_port != number for each in service.spec.endpoint.ports)
-
-
-def _is_exclusive(port: PortConfig) -> bool:
-    return port.publish_mode is PublishMode.INGRESS and port.ingress == PortConfig(target_port=0).ingress
+    held = ((each.id, x) for each in view.services.values() for x in get_published_ports(each))
+    owners = {owner for owner, each in held if (each.published_port, each.protocol) == (number, port.protocol)}
+    return owners == {service.id} and all(each.published_port != number for each in service.spec.endpoint.ports)
 
 
 def compute_first_dynamic_port(cluster_id: str) -> int:

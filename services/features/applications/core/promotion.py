@@ -14,9 +14,16 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
-from swarmbus.kit.model.workloads.persistent_paths import get_links, prefix_links
+from swarmbus.kit.model.workloads.persistent_paths import (
+    LINKED_VOLUME,
+    get_entry_path,
+    get_links,
+    is_covered,
+    prefix_links,
+)
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 
 Processes = Mapping[str, ServiceSpec]
@@ -30,6 +37,22 @@ def promote_processes(build: Processes, current: Processes, app: str) -> dict[st
         if name in build and spec.task.driver != build[name].task.driver:
             raise _build_mismatch_error(app, f"its process {name} has another driver")
     return {x: with_build(current.get(x) or _add_process(x, build, current, app), spec) for x, spec in build.items()}
+
+
+def list_missing_paths(build: Processes, promoted: Processes) -> list[str]:
+    """Return the paths that only the build's own application stores on volumes."""
+    found = (
+        x
+        for name, spec in promoted.items()
+        for x in _list_stored_paths(build[name])
+        if not is_covered(x, _list_stored_paths(spec))
+    )
+    return sorted(set(map(get_entry_path, found)) - {f"/{LINKED_VOLUME}"})
+
+
+def _list_stored_paths(spec: ServiceSpec) -> list[str]:
+    mounts = (each for each in spec.task.container.mounts if each.type is not MountType.TMPFS and not each.read_only)
+    return [*get_links(spec.task).entries, *(each.target for each in mounts)]
 
 
 def with_build(spec: ServiceSpec, build: ServiceSpec) -> ServiceSpec:
@@ -66,7 +89,7 @@ def _add_process(name: str, build: Processes, current: Processes, app: str) -> S
 
 
 def _get_inputs(spec: ServiceSpec) -> object:
-    task = without_attachments(without_app_variables(spec)).task
+    task = without_attachments(without_app_variables(without_domains(spec))).task
     own, networks = task.container, {each.target for each in task.networks}
     declared = [each.name for each in list_attachments(spec) if each.is_declared]
     return task.driver, set(own.env), own.mounts, own.secrets, own.configs, own.user, networks, declared

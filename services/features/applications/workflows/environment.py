@@ -115,7 +115,9 @@ async def change_variables(
     async def plan_specs(variables: AppVariables) -> list[tuple[Service, ServiceSpec]]:
         return [(x, add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
 
-    return await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)
+    if not (is_released := await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)):
+        await _record_deferred_changes(deployment, app, old, changes)
+    return is_released
 
 
 async def _record_deferred_changes(deployment: Deployment, app: str, old: AppVariables, changes: Changes) -> None:

@@ -6,7 +6,7 @@ Invariant: an admin-only process receives only an image and a command that no op
 from __future__ import annotations
 
 from swarmbus.client.images import with_image
-from swarmbus.features.applications.core.promotion import Processes, promote_processes, with_build
+from swarmbus.features.applications.core.promotion import Processes, list_missing_paths, promote_processes, with_build
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
 from swarmbus.features.applications.workflows.settings import check_not_deploying
 from swarmbus.features.releases.interface.deploying import Deployment, release_build
@@ -44,7 +44,10 @@ async def promote_app(deployment: Deployment, source: str, target: str) -> None:
         build[RELEASE] = with_image(current[RELEASE], task.container.image, task.placement.platforms)
     elif is_own:
         context.output.print_to_stderr(f"warning: no release command runs, because only {source} has {RELEASE_COMMAND}")
-    specs = list(promote_processes(build, current, target).values())
+    promoted = promote_processes(build, current, target)
+    if missing := ", ".join(list_missing_paths(build, promoted)):
+        context.output.print_to_stderr(f"warning: only {source} stores {missing} on a volume, and {target} doesn't")
+    specs = list(promoted.values())
     admin_only = await fetch_admin_only(context, specs)
     for spec in specs:
         if (privilege := admin_only.describe(spec)) and not is_trusted:

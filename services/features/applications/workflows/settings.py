@@ -9,8 +9,6 @@ from collections.abc import Collection, Mapping, Sequence
 
 from swarmbus.features.releases.interface.deploying import (
     Deployment,
-    apply_record_changes,
-    list_lasting_processes,
     plan_process_changes,
     release_process_changes,
 )
@@ -23,6 +21,7 @@ from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
 from swarmbus.operations import variables_record
+from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, with_forced_update
 
@@ -30,7 +29,7 @@ from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, wi
 async def change_settings(
     deployment: Deployment, app: str, source: str, changes: Changes, *, unapproved: Collection[str] = ()
 ) -> bool:
-    """Release changes to the entries of the variables record. Return False if they change no process, and are only stored.
+    """Release changes to the entries of the variables record. Return False if they change no process.
 
     ``source`` names the command in the release history. A change that the cluster rejects isn't stored. The
     entries in ``unapproved`` are derived from an operator's values, so they stay unapproved even for an admin.
@@ -43,13 +42,13 @@ async def change_settings(
     stored = VariableChanges(values=dict(changes), unapproved=tuple(unapproved if is_admin else changes))
     specs = await apply_record_changes(context, [each.spec for each in processes], old, stored)
     plan = await plan_process_changes(context, app, processes, specs)
-    if not plan.steps:
+    if not (plan.steps or (processes and any(old.values.get(key) != value for key, value in changes.items()))):
         await variables_record.store_changes(context.client, app, stored)
         return False
     previous = variables_record.invert_changes(old, changes, is_admin=is_admin)
     release = ReleasePlan(stack=app, source=source, variables=stored, previous_variables=previous)
     await release_process_changes(deployment, plan, release)
-    return True
+    return bool(plan.steps)
 
 
 async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int | ServiceSize]) -> bool:
@@ -71,8 +70,14 @@ async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int
             )
         declared = old if deployed is None or DECLARED_SIZE.is_set(old) else deployed.specs.get(process.name, old)
         specs.append(record_declared_size(new, with_declared_size(declared)))
-    sizes = (f"{name}={AUTO if x.replicas is None else x.replicas}" for name, x in wanted.items())
+    sizes = (f"{name}={_format_size(x)}" for name, x in wanted.items())
     return await _release_specs(deployment, app, f"app scale {' '.join(sizes)}", processes, specs)
+
+
+def _format_size(size: ServiceSize) -> str:
+    if size.replicas is not None:
+        return str(size.replicas)
+    return AUTO if size.bounds is None else "..".join(map(str, size.bounds))
 
 
 def _with_size(spec: ServiceSpec, size: ServiceSize) -> ServiceSpec:
@@ -81,10 +86,14 @@ def _with_size(spec: ServiceSpec, size: ServiceSize) -> ServiceSpec:
         raise FailedPrecondition(f"cannot scale {name}: it is global, so it runs one task on each node")
     if size.replicas is not None:
         return with_fixed_replicas(spec, size.replicas)
-    if size.bounds is not None:
+    has_target = spec.autoscale is not None and bool(spec.autoscale.targets)
+    if size.bounds is not None and (has_target or size.bounds[1] <= 1):
         return with_replica_range(spec, *size.bounds)
-    if spec.autoscale is None:
-        raise FailedPrecondition(f"{name} has no autoscaling range: specify one, such as 1..4")
+    if size.bounds is not None or spec.autoscale is None:
+        low, high = size.bounds or (1, 4)
+        error = FailedPrecondition(f"cannot autoscale {name}: it has no target")
+        error.add_note(f"set one with `swarmctl service update --replicas {low}..{high} --target requests=20 {name}`")
+        raise error
     return with_replica_range(spec, spec.autoscale.min_replicas, spec.autoscale.max_replicas)
 
 

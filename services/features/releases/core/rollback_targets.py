@@ -38,6 +38,7 @@ from swarmbus.kit.model.security.users import User, UserRole, decode_user
 from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion, is_migration
 from swarmbus.kit.model.workloads.constraints import is_on_standby
@@ -143,8 +144,8 @@ def _find_unrecorded(state: StoreState, services: Iterable[Service], full: Seque
 
 
 def _runs_same_code(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Restarts, rotations, attachments, and ``env set`` don't count, because they make no version of their own."""
-    tasks = (without_attachments(without_app_variables(each)).task for each in (one, other))
+    """Restarts, rotations, attachments, domains, and variables don't count, because they aren't a new version."""
+    tasks = (without_attachments(without_app_variables(without_domains(each))).task for each in (one, other))
     first, second = (replace(x, force_update=0, container=replace(x.container, secrets=(), configs=())) for x in tasks)
     return are_task_specs_equivalent(first, second)
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from swarmbus.features.releases.workflows.deploying.build_release import release_build
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
 from swarmbus.features.releases.workflows.deploying.process_changes import (
-    apply_record_changes,
-    list_lasting_processes,
     plan_process_changes,
     release_process_changes,
 )
@@ -19,8 +17,6 @@ __all__ = [
     "DeployOptions",
     "Deployment",
     "SourceDeploySettings",
-    "apply_record_changes",
-    "list_lasting_processes",
     "load_stack",
     "plan_process_changes",
     "predict_release",

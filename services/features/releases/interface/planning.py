@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart, list_stopped_processes
 from swarmbus.features.releases.workflows.planning.build import PackagedApp, Programs, SourceBuildsPart
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.providers import (
     DatabaseSetupPlan,
     ProviderPlan,
@@ -21,7 +21,6 @@ __all__ = [
     "PackagedApp",
     "Programs",
     "ProviderPlan",
-    "ServiceStep",
     "SourceBuildsPart",
     "StackState",
     "TaskDataPart",

@@ -29,7 +29,7 @@ from swarmbus.features.applications.workflows.data.written_files import (
     list_entries,
     report_retained,
 )
-from swarmbus.features.releases.interface.deploying import DeployOptions, list_lasting_processes
+from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.planning import list_stopped_processes
 from swarmbus.features.releases.interface.values import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
@@ -42,6 +42,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import is_covered, list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, read_move, with_move
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.app_processes import list_lasting_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, add_variables, fetch_variables
 

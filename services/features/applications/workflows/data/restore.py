@@ -17,13 +17,13 @@ from swarmbus.features.applications.workflows.data.written_files import (
     list_entries,
     report_retained,
 )
-from swarmbus.features.releases.interface.deploying import list_lasting_processes
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered, list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import FileMove, format_paths
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
+from swarmbus.operations.app_processes import list_lasting_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
 

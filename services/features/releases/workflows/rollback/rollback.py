@@ -167,7 +167,7 @@ def _describe_restore(found: RollbackTarget, steps: Sequence[ServiceStep]) -> It
         return
     yield f"{stack}: rolling back to release {found.number} ({found.plan.source})"
     recorded = found.plan.specs
-    pairs = ((recorded[each.name], each.spec) for each in changed if each.spec and each.name in recorded)
+    pairs = ((recorded[each.name], each.spec) for each in steps if each.spec and each.name in recorded)
     if names := {
         name for old, new in pairs for name, _ in get_app_variables(old).items() ^ get_app_variables(new).items()
     }:

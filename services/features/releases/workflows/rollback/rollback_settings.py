@@ -1,8 +1,9 @@
-"""Undoes changes to an application's variables, domains, maintenance mode, and scale, and keeps its code.
+"""Undoes changes to an application's variables, domains, and scale, and keeps its code.
 
 Invariants:
 
 - The new specs are built from the current ones, so secrets, attachments, and confinement stay as they are.
+- Maintenance mode stays, because users turn it on to roll back, and off after a deployment.
 - An operator can put anything into a plan. Its values are restored as unapproved, and never for an admin-only process.
 """
 
@@ -10,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from swarmbus.features.releases.core.partial_releases import list_changes_since, list_undoable
 from swarmbus.features.releases.records import Release, ReleasePlan, ReleaseState
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.process_changes import (
-    apply_record_changes,
-    list_lasting_processes,
     plan_process_changes,
     release_process_changes,
 )
@@ -23,10 +24,13 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key, parse_request_key
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges
+from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
+from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
-from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
+from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, describe_routing_entry
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
 from swarmbus.operations.variables_record import AppVariables, apply_changes, fetch_variables, invert_changes
 
 
@@ -46,11 +50,19 @@ class _EarlierSettings:
         self._variables = apply_changes(self._variables, VariableChanges(values=previous.values, unapproved=unapproved))
         for step in plan.steps:
             if step.name in self.specs and step.old and step.spec and not is_same_size(step.old, step.spec):
-                self.specs[step.name] = with_size_of(self.specs[step.name], step.old)
+                spec = with_size_of(self.specs[step.name], step.old)
+                self.specs[step.name] = (
+                    spec if get_active_autoscale(spec) else replace(spec, autoscale=step.old.autoscale)
+                )
 
     def list_entries(self) -> list[str]:
-        """Return the keys of the record that differ from the current ones."""
-        return sorted({key for key, _ in self._variables.values.items() ^ self._current.values.items()})
+        """Return the keys of the record to restore. Paths whose data is already on a volume stay persistent."""
+        keys = {key for key, _ in self._variables.values.items() ^ self._current.values.items()}
+        used = {path for each in self._processes for path in list_persistent_paths(each.spec)}
+        paths = [each.strip() for each in self._variables.values.get(PERSISTENT_PATHS, "").split(",") if each.strip()]
+        if list_dropped_paths(used, paths):
+            keys.discard(PERSISTENT_PATHS)
+        return sorted(keys - {MAINTENANCE_KEY})
 
     def build_changes(self, *, is_admin: bool) -> VariableChanges:
         return invert_changes(self._variables, self.list_entries(), is_admin=is_admin)
@@ -85,6 +97,9 @@ async def roll_back_settings(
         if not to and (earlier.describe() or (each is history[-1] and each.state is not ReleaseState.SUCCEEDED)):
             break
     if not earlier.describe():
+        if not to and (last := candidates[0]) is history[-1]:
+            note = f"warning: release {last.number} ({last.source}) is skipped, so this rollback applies to the code"
+            context.output.print_to_stderr(note)
         return None
     changes = earlier.build_changes(is_admin=is_admin)
     specs = await apply_record_changes(context, list(earlier.specs.values()), stored, changes)

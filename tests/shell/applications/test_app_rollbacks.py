@@ -1,0 +1,187 @@
+"""Rollbacks and promotions of applications that have domains, autoscaling, persistent paths, or failed releases."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.applications.workflows.environment import change_variables
+from swarmbus.features.applications.workflows.promotion import promote_app
+from swarmbus.features.applications.workflows.settings import change_settings, scale_app
+from swarmbus.features.releases.core.control import list_records
+from swarmbus.features.releases.records import ReleaseState
+from swarmbus.features.releases.workflows.deploying import variable_changes
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, is_in_maintenance
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
+from swarmbus.kit.model.workloads.persistent_paths import Links, get_links, prefix_links
+from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes
+from swarmbus.operations.scaling import parse_service_size
+from swarmbus.operations.variables_record import fetch_variables
+from tests.shell.applications.test_app_releases import command, deploy, get_ports, process, read_web, set_mode
+from tests.shell.releases.test_releases import LONG_S, Blog, render
+from tests.shell.releases.test_releases import run as run
+from tests.support.waiting import eventually
+
+
+async def add_domain(blog: Blog, app: str = "blog") -> None:
+    cluster = await blog.client.clusters.get()
+    acme = replace(cluster.spec.acme, directory="https://127.0.0.1:1/directory")
+    await blog.client.clusters.update(cluster.id, lambda each: replace(each, acme=acme))
+    await change_settings(command(blog), app, "app domain add", build_domain_changes({}, add=[f"{app}.example.org"]))
+
+
+def link(*paths: str) -> list[str]:
+    return [each.replace("$", "$$") for each in prefix_links(Links(entries=paths), ["serve"])]
+
+
+def test_rollback_undoes_domain_and_keeps_port(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1", ports=["80"]))
+        spec, ports = blog.spec("web"), get_ports(blog)
+        await add_domain(blog)
+        await deploy(blog, process("v2", ports=["80"]))
+        await blog.roll_back()
+        assert (blog.images(), get_ports(blog)) == ({"web": "v1"}, [*ports, 443])
+        await blog.roll_back()
+        assert (blog.spec("web").task, get_ports(blog)) == (spec.task, ports)
+        assert (await fetch_variables(blog.client, "blog")).values == {}
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_on", [False, True])
+def test_rollback_restores_code_and_keeps_maintenance_mode(run: Any, is_on: bool) -> None:
+    async def test(blog: Blog) -> None:
+        for image, mode in ("v1", not is_on), ("v2", is_on):
+            await deploy(blog, process(image, ports=["80"]))
+            await change_settings(command(blog), "blog", "app maintenance", {MAINTENANCE_KEY: "" if mode else None})
+        await roll_back_stack(command(blog, output := []), "blog")
+        assert (blog.images(), is_in_maintenance(blog.spec("web"))) == ({"web": "v1"}, is_on)
+        assert "(app maintenance)" in str(output)
+
+    run(test)
+
+
+@pytest.mark.parametrize("keeps_number", [False, True])
+def test_automatic_rollback_restores_allocated_port(run: Any, keeps_number: bool) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1", ports=["80"]))
+        (number,) = get_ports(blog)
+        port = {"target": 80, "published": number if keeps_number else 8443, "x-ingress": {"host": "a.example.org"}}
+        content = render(web=process("v2", ports=[port]))
+        (await blog.start_watched_release(content, failure_action="rollback", check_path=None)).cancel()
+        await blog.crash("web")
+        assert await blog.wait_for_outcome() is ReleaseState.ROLLED_BACK
+        assert get_ports(blog) == [number]
+
+    run(test)
+
+
+def test_rollback_undoes_autoscaling_ranges(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, web := process("v1", ports=[{"target": 80, "x-ingress": {"http": True}}]))
+        with pytest.raises(FailedPrecondition, match="it has no target"):
+            await scale_app(command(blog), "blog", {"web": parse_service_size("1..3", "web")})
+        web["deploy"] |= {"x-autoscale": {"min": 1, "max": 2, "target": {"requests": 20}}}
+        del web["deploy"]["replicas"]
+        await deploy(blog, web)
+        specs = []
+        for size in "1..3", "2", "2..4":
+            specs.append(blog.spec("web"))
+            await scale_app(command(blog), "blog", {"web": parse_service_size(size, "web")})
+        for spec in reversed(specs):
+            await blog.roll_back()
+            assert blog.spec("web") == spec
+        assert (await blog.client.releases.list("blog"))[2].source == "app scale web=1..3"
+
+    run(test)
+
+
+def test_rollback_undoes_variable_when_unsaved_data_defers_it(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(blog: Blog) -> None:
+        for image in "v1", "v2":
+            await deploy(blog, process(image))
+        await set_mode(blog, "a")
+        await blog.roll_back()
+        assert await read_web(blog) == ("v2", None, 1)
+
+    part = AsyncMock(list_pending_paths=AsyncMock(return_value=["media"]))
+    monkeypatch.setattr(variable_changes, "load_parts", lambda _: [part])
+    run(test)
+
+
+def test_rollback_undoes_setting_that_changed_no_process(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        for image in "v1", "v2":
+            await deploy(blog, process(image))
+        await add_domain(blog)
+        await blog.roll_back()
+        assert (blog.images(), (await fetch_variables(blog.client, "blog")).values) == ({"web": "v2"}, {})
+
+    run(test)
+
+
+@pytest.mark.parametrize("change", ["variable", "code"])
+def test_first_rollback_changes_nothing_when_failure_was_undone(run: Any, change: str) -> None:
+    async def test(blog: Blog) -> None:
+        for image in "v1", "v2":
+            await deploy(blog, process(image))
+        await set_mode(blog, "a")
+        client = asyncio.create_task(
+            change_variables(command(blog, watch_s=LONG_S), "blog", {"MODE": "bad"})
+            if change == "variable"
+            else blog.deploy(render(web=process("v3")), stable_s=LONG_S, failure_action="rollback")
+        )
+        await eventually(lambda: any(each.status.watched_at for each in list_records(blog.state, "blog")[3:]))
+        client.cancel()
+        await blog.crash("web")
+        assert await blog.wait_for_outcome() is ReleaseState.ROLLED_BACK
+        for expected in ("v2", "a", 1), ("v2", None, 1), ("v1", None, 1):
+            await blog.roll_back()
+            assert await read_web(blog) == expected
+
+    run(test)
+
+
+def test_rollback_names_kept_variables_when_it_changes_no_process(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        await set_mode(blog, "bad")
+        await deploy(blog, process("v1"))
+        await roll_back_stack(command(blog, output := []), "blog", "1")
+        assert "keep their current values: MODE" in str(output)
+
+    run(test)
+
+
+def test_rollback_keeps_persistent_paths_that_are_in_use(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1", entrypoint=link("media")))
+        await change_variables(command(blog), "blog", {PERSISTENT_PATHS: "media", "MODE": "a"})
+        await blog.roll_back()
+        assert (await fetch_variables(blog.client, "blog")).values == {PERSISTENT_PATHS: "media"}
+
+    run(test)
+
+
+def test_promotion_keeps_domains_and_paths_and_names_missing_paths(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1", ports=["80"], entrypoint=link("media")))
+        staged = process("v2", entrypoint=link("media", "uploads"))
+        await deploy(blog, {**staged, "ports": ["80"]}, "staging", worker=staged)
+        for app in "blog", "staging":
+            await add_domain(blog, app)
+        ports = get_ports(blog)
+        await promote_app(command(blog, output := []), "staging", "blog")
+        assert (blog.images(), get_ports(blog)) == ({"web": "v2", "worker": "v2"}, ports)
+        assert blog.spec("web").annotations.labels[DOMAINS_LABEL] == "blog.example.org"
+        assert get_links(blog.spec("web").task).entries == ("media",)
+        assert "only staging stores uploads on a volume" in str(output)
+
+    run(test)
