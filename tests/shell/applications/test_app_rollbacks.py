@@ -17,6 +17,7 @@ from swarmbus.features.releases.records import ReleaseState
 from swarmbus.features.releases.workflows.deploying import variable_changes
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, is_in_maintenance
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.persistent_paths import Links, get_links, prefix_links
@@ -183,5 +184,23 @@ def test_promotion_keeps_domains_and_paths_and_names_missing_paths(run: Any) -> 
         assert blog.spec("web").annotations.labels[DOMAINS_LABEL] == "blog.example.org"
         assert get_links(blog.spec("web").task).entries == ("media",)
         assert "only staging stores uploads on a volume" in str(output)
+
+    run(test)
+
+
+def test_rollbacks_keep_rotated_password(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.client.secrets.create(SecretSpec(annotations=Annotations(name="password"), data=b"old"))
+        for image in "v1", "v2":
+            file = {"secrets": {"password": {"external": True}}}
+            await blog.deploy(render(file, web=process(image, secrets=["password"])))
+        await set_mode(blog, "a")
+        old = blog.spec("web").task.container.secrets
+        await blog.client.secrets.rotate("password", b"new")
+        await eventually(lambda: blog.spec("web").task.container.secrets != old)
+        rotated = blog.spec("web").task.container.secrets
+        for image in "v2", "v1":
+            await blog.roll_back()
+            assert (await read_web(blog), blog.spec("web").task.container.secrets) == ((image, None, 1), rotated)
 
     run(test)
