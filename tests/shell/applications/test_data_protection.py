@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
-from swarmbus.features.applications.workflows.data import file_moves
+from swarmbus.features.applications.workflows.data import file_moves, written_files
 from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
@@ -152,6 +152,14 @@ def test_hints_repeat_only_approved_values(tmp_path: Path, monkeypatch: pytest.M
     hint = offer.format_failure_hint([FailedPrecondition("ModuleNotFoundError: No module named 'requests'")])
     assert "requests" in hint
     assert ("planted" in hint) is ("planted" in str(context.output.mock_calls)) is is_approved
+
+
+@pytest.mark.usefixtures("started")
+def test_deployment_stops_offering_volume_after_move(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+    report_written(monkeypatch, DATABASE_DIRECTORY)
+    monkeypatch.setattr(app_setup, "fetch_files", written_files.fetch_files)
+    assert REPLACEMENTS["deploy"]() == 0
+    assert capsys.readouterr().err.count("a volume for /app/data") == 1
 
 
 def test_nothing_moves_when_task_stays(started: AsyncMock, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,22 +68,18 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
     report_retained(context, [each for key, each in after.items() if key in stopped and not each.is_in_use])
 
 
-async def restore_absent_files(context: Context, app: str) -> None:
-    """Restore the files of the current services' earlier tasks, if that replaces nothing. A failure is a warning."""
+async def list_absent_files(context: Context, app: str) -> list[str]:
+    """Return the IDs of the files of the current services' earlier tasks whose paths now have no data."""
     processes = await list_app_processes(context, app)
     found = [each for each in await fetch_files(context, processes) if not each.is_from_job]
     deployed = [entry for each in processes for entry in list_persistent_paths(each.spec)]
-    present = (*deployed, *list_entries([each for each in found if each.is_in_use]))
+    present = (*deployed, *list_entries([each for each in found if each.is_in_use and each.files.content_bytes]))
 
     def is_absent(entry: str) -> bool:
         return bool(entry) and not is_covered(entry, present) and not any(is_covered(x, [entry]) for x in present)
 
     stopped = (each for each in found if each.task and each.files.expires_at and each.files.missing_paths)
-    if ids := [x.files.id for x in stopped if all(is_absent(x.find_entry(path)) for path in x.files.paths)]:
-        try:
-            await restore_files(context, app, ids)
-        except FailedPrecondition as error:
-            context.output.print_to_stderr(f"warning: {error}")
+    return [x.files.id for x in stopped if all(is_absent(x.find_entry(path)) for path in x.files.paths)]
 
 
 def _select_retained(app: str, found: Sequence[TaskFiles], ids: Sequence[str]) -> list[TaskFiles]:

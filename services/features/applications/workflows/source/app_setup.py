@@ -47,6 +47,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
+from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
@@ -98,6 +99,15 @@ class SetupOffer:
         """The problems that the reminder's command fixes. There are none once the user has accepted the offer."""
         return list_offered(self._missing, can_keep_files=self._can_keep_files)
 
+    def withdraw_paths(self, deployed: Sequence[str]) -> None:
+        """Stop offering a volume whose paths the release has already moved, together with a database."""
+
+        def is_provided(item: SetupItem) -> bool:
+            paths = (item.values.get(PERSISTENT_PATHS) or "").split(",")
+            return item.values.keys() == {PERSISTENT_PATHS} and all(is_covered(x.strip(), deployed) for x in paths)
+
+        self._missing = [each for each in self._missing if not is_provided(each)]
+
     def add_closing_notes(self, lines: Iterable[str]) -> None:
         self._closing_notes = (*self._closing_notes, *lines)
 
@@ -140,8 +150,7 @@ class SetupOffer:
             return False
         self._print_plan(note, plan)
         self._can_keep_files = bool(app.programs) and stack.variables.environment.get(PERSISTENT_PATHS) != ""
-        offered = [each for each in plan.items if each.is_automatic]
-        is_accepted = self._is_accepted
+        offered, is_accepted = [each for each in plan.items if each.is_automatic], self._is_accepted
         if not is_accepted and any(not each.is_declared for each in offered):
             manual = ", ".join(each.subject for each in plan.items if not each.is_automatic)
             first, scope = (f"only you can provide {manual}; ", "the rest") if manual else ("", "all of this")

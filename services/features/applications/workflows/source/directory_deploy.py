@@ -19,7 +19,7 @@ from swarmbus.features.applications.workflows.data.persistent_paths import (
     extend_persistent_paths,
     store_persistent_paths,
 )
-from swarmbus.features.applications.workflows.data.restore import restore_absent_files
+from swarmbus.features.applications.workflows.data.restore import list_absent_files, restore_files
 from swarmbus.features.applications.workflows.data.written_files import (
     fetch_files,
     list_entries,
@@ -67,6 +67,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PROGRAM, is_app_process
+from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import check_stack_name, guess_stack_name, list_stack_services
 from swarmbus.spec.stack.file import StackFile
@@ -227,19 +228,21 @@ async def deploy_app(
     name = deployment.options.name or await asyncio.to_thread(_guess_app_name, directory, files)
     async with report_rejection(deployment, name):
         file, settings = await load_app_directory(deployment.context, directory, deployment.options, offer, files)
+        absent = await list_absent_files(deployment.context, file.name) if offer.keeps_new_files else []
         deployment.reports_task_data = not offer.keeps_new_files
         plan = await deployment.run(file, settings)
         if offer.keeps_new_files and deployment.options.wait:
-            plan = await _keep_new_files(deployment, file, settings) or plan
+            plan = await _keep_new_files(deployment, file, settings, absent) or plan
+        offer.withdraw_paths([path for x in plan.steps if x.spec for path in list_persistent_paths(x.spec)])
     if deployment.options.wait and deployment.is_complete:
         offer.add_closing_notes(await list_migration_warnings(deployment.context, file.name, settings.hint_scope))
     return plan
 
 
 async def _keep_new_files(
-    deployment: Deployment, file: StackFile, settings: SourceDeploySettings
+    deployment: Deployment, file: StackFile, settings: SourceDeploySettings, absent: Sequence[str]
 ) -> DeploymentPlan | None:
-    """Deploy again with a volume for what the new tasks have written, if anything, and return that plan."""
+    """Deploy again with a volume for what the new tasks have written, if anything, and restore ``absent``."""
     context, options, plan = deployment.context, deployment.options, None
     existing = await list_stack_services(context, file.name)
     found = await select_trusted(context, [x for x in await fetch_files(context, existing) if x.is_current], existing)
@@ -252,8 +255,11 @@ async def _keep_new_files(
         file = add_persistent_paths(replace(file, services=tuple(services), used_variables=used), entries)
         deployment.options = replace(options, follows=None)
         plan = await deployment.run(file, settings)
-    if deployment.is_complete:
-        await restore_absent_files(context, file.name)
+    if absent and deployment.is_complete:
+        try:
+            await restore_files(context, file.name, absent)
+        except (FailedPrecondition, NotFound) as error:
+            context.output.print_to_stderr(f"warning: {error}")
     await report_files(context, file.name)
     return plan
 
