@@ -8,6 +8,7 @@ from pathlib import Path
 
 from aiohttp import web
 
+from swarmbus.features.applications.app_page import AppHandlers
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
@@ -134,6 +135,9 @@ def _error_response(error: SwarmError) -> web.Response:
 
 
 PART = WebPart(
-    create_routes=lambda context, owner: VariableHandlers(context, owner).routes(),
-    script=Path(__file__).parent / "static" / "variables.js",
+    create_routes=lambda context, owner: (
+        *VariableHandlers(context, owner).routes(),
+        *AppHandlers(context, owner).routes(),
+    ),
+    script=Path(__file__).parent / "static" / "application.js",
 )

@@ -134,6 +134,7 @@ class StackHandlers:
                 "at": each.started_at,
                 "by": format_actor(each.by, names, each.account),
                 "source": each.source,
+                "commit_message": "" if each.is_partial else each.commit_message,
                 "state": each.state,
                 "failed_services": each.failed_services,
                 "is_current": each is current,

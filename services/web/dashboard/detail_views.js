@@ -44,12 +44,13 @@ const jobRow = (entry) =>
     runBars(entry.schedule.runs),
   );
 
-const stackServices = ({ services }, state) => [
+const stackServices = (item, state) => [
+  ...renderExtensions("stackSections", item, state),
   el(
     "ul",
     { class: "group" },
-    services
-      .toSorted((a, b) => a.name.localeCompare(b.name))
+    item.services
+      .toSorted((a, b) => b.is_app - a.is_app || a.name.localeCompare(b.name))
       .map((entry) => (entry.schedule ? jobRow(entry) : row(entry, state))),
   ),
 ];
@@ -62,7 +63,7 @@ function stackLogs({ services }, state) {
   );
 }
 
-const STACK_TABS = { "": { label: "Services", live: stackServices }, logs: { label: "Logs", build: stackLogs } };
+const STACK_TABS = { "": { label: "Summary", live: stackServices }, logs: { label: "Logs", build: stackLogs } };
 
 // Returns the selected value of each tab that has one, by the tab's key.
 function mapStackTabs(select) {

@@ -12,6 +12,7 @@ const extensions = {
   // Functions that return elements or nothing, for `renderExtensions`.
   issueActions: [], // (issue)
   stackActions: [], // (stack, state)
+  stackSections: [], // (stack, state), above its services
   volumeActions: [], // (volume)
   volumeSections: [], // (volume, state)
   serviceEditNotice: [], // (Docker service); a notice replaces the form

@@ -65,6 +65,8 @@ export function listOperations() {
     .toSorted((a, b) => b.started_at - a.started_at);
 }
 
+export const isDismissed = ({ id }) => recall().dismissed.includes(id);
+
 function dismiss({ id, state }) {
   recall().known.delete(id);
   if (state !== "unknown") recall().dismissed.push(id); // an unknown outcome may still be reported

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -150,6 +150,7 @@ def database_cluster(
     spare_hosts: int = 0,
     is_rootless: bool = False,
     has_docker: bool = False,
+    environment: Mapping[str, str] = {},
 ) -> Iterator[DatabaseCluster]:
     """Start nodes that run as root with overlay networks, unless ``is_rootless``. Skips the test if the host can't.
 
@@ -169,6 +170,8 @@ def database_cluster(
             swarm = stack.enter_context(Swarm(directory, timers=SHORT_CRASH_WATCH))
             cluster = DatabaseCluster(directory, hosts, swarm, is_rootless=is_rootless, managers=managers)
             for _ in range(nodes):
-                cluster.add_node()
+                node = cluster.prepare_node()
+                node.environment.update(environment)
+                node.start()
         stack.callback(cluster.stop_tasks)
         yield cluster

@@ -20,6 +20,8 @@ const OUTCOMES = { succeeded: "good", superseded: "done", failed: "bad", "rolled
 
 // The cluster decides for each service. An operator can restore a release that leaves the admin-only ones unchanged.
 const canRollBack = (services) => services.some(api.canEdit);
+// The editor can't build an application, because it lacks the source.
+const canEditFile = (services) => services.every((each) => api.canEdit(each) && !each.is_app);
 
 function changeDetails({ number, summary, changes, images }) {
   const runs = Object.entries(images).map(([service, image]) => `Image of ${service}: ${image}`);
@@ -57,7 +59,7 @@ function releaseItem(entry, { name, services }, state) {
     canHaveErrors &&
     api.hasRole("operator") &&
     cachedQuery(`release ${entry.id}`, entry.state, () => release(name, number));
-  const isEditable = entry.state === "rolled back" && details?.file && services.every(api.canEdit);
+  const isEditable = entry.state === "rolled back" && details?.file && canEditFile(services);
   const pending = status === "wait" ? services.filter((each) => !each.schedule) : [];
   return el(
     "li",
@@ -70,6 +72,7 @@ function releaseItem(entry, { name, services }, state) {
       el("span", {}, ` ${entry.state}${failed.length ? ` (${failed.join(", ")})` : ""}`),
       entry.is_current && el("span", { class: "tag" }, "current"),
     ),
+    entry.commit_message && el("div", {}, entry.commit_message),
     changeDetails(entry),
     el("div", { class: "faint" }, `${formatRelativeTime(entry.at, state.now)} by ${entry.by}, from ${entry.source}`),
     pending.length > 0 &&
@@ -134,7 +137,7 @@ function editActions({ name, services }) {
       `Removed ${name}`,
     );
   return [
-    el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
+    canEditFile(services) && el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
     menu("More actions", button(`Remove ${name}…`, confirmRemoval, { class: "danger" })),
   ];
 }

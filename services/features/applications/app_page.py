@@ -1,0 +1,118 @@
+"""Serves the dashboard's overview of an application. Its actions are the workflows of ``swarmctl app``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
+
+from aiohttp import web
+
+from swarmbus.features.applications.core.domain_names import parse_domain
+from swarmbus.features.applications.workflows import domains
+from swarmbus.features.applications.workflows.app_info import fetch_app_info
+from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.applications.workflows.domain_status import list_domains
+from swarmbus.features.applications.workflows.promotion import promote_app
+from swarmbus.features.applications.workflows.settings import restart_app, scale_app
+from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
+from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.kit.errors import PermissionDenied
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.context import CallbackReporter, Context, ProgressReporter
+from swarmbus.spec.json import BadRequest, JsonObjectReader, read_object_strictly
+from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest
+from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
+from swarmbus.web.shell.web_part import Route
+
+
+class _Action(NamedTuple):
+    title: str
+    arguments: tuple[str, ...]
+    """The equivalent arguments of ``swarmctl app``, without the application."""
+    run: Callable[[Deployment, str], Awaitable[object]]
+    target: str = ""
+    """The application that gets the release, if that is another one."""
+
+
+class AppHandlers:
+    def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
+        self._context = context
+        self._commands = BackgroundCommands(owner, context.clock, context.ids, context.running_operations)
+
+    def routes(self) -> tuple[Route, ...]:
+        return (("GET", "/ui/apps/{app}", self.get), ("POST", "/ui/apps/{app}/{verb}", self.change))
+
+    def _create_workflow_context(self, output: ProgressReporter | None = None) -> Context:
+        return Context(self._context.client, output or CallbackReporter(None), self._context.clock)
+
+    async def get(self, request: web.Request) -> web.StreamResponse:
+        """Return the output of ``app info --json``, and the last action that the caller may see."""
+        self._context.require_write_access(request, "details of an application")
+        app, commands = request.match_info["app"], self._commands.list(self._context.require_caller(request))
+        info = await fetch_app_info(self._create_workflow_context(), app)
+        return json_response({"app": info, "operation": next((x for x in commands if app in x["subjects"]), None)})
+
+    async def change(self, request: web.Request) -> web.StreamResponse:
+        """Start an action, which continues even if the user leaves the dashboard."""
+        app, caller = request.match_info["app"], self._context.require_caller(request)
+        if caller.role is UserRole.VIEWER:
+            raise PermissionDenied("viewers cannot change applications: ask an operator or an admin")
+        with read_object_strictly(await read_json_body(request)) as body:
+            action = _read_action(request.match_info["verb"], body)
+        target = action.target or app
+        for name in {app, target}:
+            await fetch_app_processes(self._create_workflow_context(), name)
+
+        async def run(output: ProgressReporter) -> str:
+            context = self._create_workflow_context(output)
+            deployment = Deployment(context, DeployOptions(name=target), DeploymentObserver())
+            await action.run(deployment, app)
+            for error in deployment.failures.values():
+                raise error
+            for name in deployment.status.awaiting_promotion:
+                output.print_to_stderr(f"warning: the canary of {name} awaits its promotion")
+            return f"release {deployment.number} of {target}: {deployment.status.state}" if deployment.number else ""
+
+        arguments = ("app", *action.arguments, "--app", app)
+        command = CommandRequest(title=action.title, arguments=arguments, subjects=(app, target))
+        return json_response(self._commands.start(caller, command, run), status=202)
+
+
+def _read_action(verb: str, body: JsonObjectReader) -> _Action:
+    match verb:
+        case "restart":
+            return _Action("Restart", (verb,), restart_app)
+        case "scale":
+            process, count = body.get_str("process"), body.get_int("replicas", -1, bits=31)
+            if count < 0:
+                raise BadRequest("replicas must be 0 or more")
+            scale = partial(scale_app, replicas={process: count})
+            return _Action(f"Scale {process} to {count}", (verb, f"{process}={count}"), scale)
+        case "add-domain":
+            host = parse_domain(body.get_str("host"))
+            return _Action(f"Add {host}", ("domain", "add", host), partial(_add_domain, host=host))
+        case "remove-domain":
+            host = parse_domain(body.get_str("host"))
+            return _Action(f"Remove {host}", ("domain", "rm", host), partial(domains.remove_domains, hosts=(host,)))
+        case "maintenance":
+            mode = "on" if body.get_bool("on") else "off"
+            return _Action(f"Turn maintenance {mode}", (verb, mode), partial(domains.set_maintenance, on=mode == "on"))
+        case "promote":
+            if not (target := body.get_str("to")):
+                raise BadRequest("name the application that receives the build")
+            return _Action(f"Promote to {target}", (verb, "--to", target), partial(promote_app, target=target), target)
+        case "share":
+            from swarmbus.features.applications.workflows.sharing import share_app  # noqa: PLC0415 - loads the leader's rules
+
+            return _Action("Share with operators", (verb,), share_app)
+    raise BadRequest(f"unknown action {verb!r}")
+
+
+async def _add_domain(deployment: Deployment, app: str, host: str) -> None:
+    await domains.add_domains(deployment, app, (host,))
+    for each in () if deployment.failures else await list_domains(deployment.context, app, awaited=(host,)):
+        if each.name == host and each.problem:
+            record = "" if each.dns == "ok" else f"; it needs this DNS record: `{each.record}`"
+            deployment.context.output.print_to_stderr(f"warning: {host} has no certificate yet: {each.problem}{record}")

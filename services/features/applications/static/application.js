@@ -1,0 +1,154 @@
+// The overview of an application: its address, code, domains, and scale, with the actions of `swarmctl app`.
+
+import { button, el, field } from "./dom.js";
+import { propertyList } from "./components.js";
+import { formDialog } from "./form_dialog.js";
+import { isDismissed, operationBox } from "./operations.js";
+import { cachedQuery } from "./query_cache.js";
+import { address, requestRender } from "./lists.js";
+import { hasRole, request } from "./api.js";
+import { formatRelativeTime } from "./format.js";
+import { extend } from "./extensions.js";
+import "./variables.js";
+
+const POLL_MS = 2000;
+const COMMIT_LENGTH = 7;
+const TEXT = { required: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
+const appPath = (name) => `/ui/apps/${encodeURIComponent(name)}`;
+let round = 0,
+  timer = 0;
+
+function refresh() {
+  round += 1;
+  requestRender();
+}
+
+// Each response schedules the next request, which is sent only if the page still renders the application.
+const queryApp = (name) =>
+  cachedQuery(`app ${name}`, round, () => {
+    clearTimeout(timer);
+    return request("GET", appPath(name)).finally(() => {
+      clearTimeout(timer);
+      timer = setTimeout(refresh, POLL_MS);
+    });
+  });
+
+// -- Actions. Each opens a dialog, and `toBody` turns the values of its form into the request.
+
+function openAction(app, verb, [heading, label], content, toBody = (values) => values) {
+  formDialog(heading, typeof content === "string" ? el("p", {}, content) : content, label, async (values) => {
+    await request("POST", `${appPath(app.name)}/${verb}`, toBody(values));
+    refresh();
+  });
+}
+
+const restart = (app) =>
+  openAction(app, "restart", [`Restart ${app.name}?`, "Restart"], "This replaces its tasks with a rolling update.");
+
+function scale(app, { name, desired }) {
+  const input = el("input", { name: "replicas", type: "number", min: 0, required: true, value: String(desired) });
+  const content = field("Replicas", input, "Deployments keep this number. It suspends autoscaling.");
+  openAction(app, "scale", [`Scale ${name}`, "Scale"], content, ({ replicas }) => ({
+    process: name,
+    replicas: Number(replicas),
+  }));
+}
+
+function addDomain(app) {
+  const hint =
+    "Point its DNS record to the cluster. Unless the cluster has another ACME server, " +
+    "you accept the terms of service of Let's Encrypt.";
+  const input = el("input", { name: "host", placeholder: "shop.example.org", ...TEXT });
+  openAction(app, "add-domain", ["Add a domain", "Add"], field("Domain", input, hint));
+}
+
+function removeDomain(app, host) {
+  const effect = `${app.name} stops responding at this address.`;
+  openAction(app, "remove-domain", [`Remove ${host}?`, "Remove"], effect, () => ({ host }));
+}
+
+function toggleMaintenance(app) {
+  const on = !app.maintenance,
+    mode = on ? "on" : "off";
+  const effect = on ? "Visitors get status 503, and the tasks keep running." : "Visitors reach the application again.";
+  openAction(app, "maintenance", [`Turn maintenance ${mode}?`, `Turn ${mode}`], effect, () => ({ on }));
+}
+
+function promote(app, others) {
+  const options = ["", ...others].map((name) => el("option", {}, name));
+  const hint = "It runs this build and its release command, with its own variables, domains, scale, and data.";
+  const content = field("Application", el("select", { name: "to", required: true }, options), hint);
+  openAction(app, "promote", [`Promote the build of ${app.name}`, "Promote"], content);
+}
+
+function share(app) {
+  const effect = "Its processes become confined. The stack's operators can then deploy it, and read and change its data.";
+  openAction(app, "share", [`Share ${app.name} with its operators?`, "Share"], effect);
+}
+
+// -- Rendering
+
+const inlineAction = (text, subject, run) =>
+  button(`${text}…`, run, { class: "plain", "aria-label": `${text} ${subject}` });
+const line = (text, action) => el("div", { class: "app-line" }, el("span", {}, text), action);
+
+function appFacts(app, canChange, now) {
+  const { url, release, commit } = app;
+  const domain = (host) => line(host, canChange && inlineAction("Remove", host, () => removeDomain(app, host)));
+  const size = (each) =>
+    line(
+      `${each.name}: ${each.is_asleep ? "asleep" : `${each.running} of ${each.desired} running`}`,
+      hasRole("operator") && inlineAction("Scale", each.name, () => scale(app, each)),
+    );
+  const history = address("stack", app.name, "releases");
+  return propertyList(
+    ["Address", /^https?:/.test(url) && el("a", { href: url, target: "_blank", rel: "noreferrer" }, url)],
+    ["Status", app.status],
+    [
+      "Commit",
+      commit && `${commit.slice(0, COMMIT_LENGTH)} ${app.commit_message}`,
+      app.is_dirty && "with uncommitted changes",
+    ],
+    [
+      "Last release",
+      release &&
+        el("a", { href: history }, `${release.number}: ${release.state}, ${formatRelativeTime(release.started_at, now)}`),
+    ],
+    ["Domains", app.domains.map(domain)],
+    ["Processes", app.processes.filter((each) => !each.is_job).map(size)],
+    ["Databases", app.databases],
+    ["Who can deploy", app.admin_only ? "Only admins" : "Admins and the stack's operators"],
+  );
+}
+
+function appActions(app, canChange, { services }) {
+  const others = [...new Set(services.filter((each) => each.is_app && each.stack !== app.name).map((each) => each.stack))];
+  return el(
+    "div",
+    { class: "do", id: "app-actions" },
+    button("Restart…", () => restart(app)),
+    canChange &&
+      (app.url || app.maintenance) && [
+        button("Add domain…", () => addDomain(app)),
+        button(app.maintenance ? "End maintenance…" : "Maintenance…", () => toggleMaintenance(app)),
+      ],
+    others.length > 0 && button("Promote…", () => promote(app, others)),
+    app.admin_only && hasRole("admin") && button("Share…", () => share(app)),
+  );
+}
+
+function appSection({ name, services }, state) {
+  const reply = hasRole("viewer") && services.some((each) => each.is_app) && queryApp(name);
+  if (!reply?.app) return reply?.loadError && el("p", { class: "none", role: "alert" }, reply.loadError);
+  const { app, operation } = reply,
+    canChange = hasRole(app.admin_only ? "admin" : "operator");
+  return el(
+    "section",
+    { class: "application", id: "application", "aria-label": "Application" },
+    operation && !isDismissed(operation) && el("ul", {}, operationBox(operation, state.now)),
+    appFacts(app, canChange, state.now),
+    hasRole("operator") && appActions(app, canChange, state),
+  );
+}
+
+extend({ stackSections: appSection });
