@@ -32,7 +32,6 @@ from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
-from swarmbus.kit.model.workloads.persistent_paths import Links, prefix_links
 from tests.support.inputs.source_apps import write_files
 
 WHEELS = Path(sys.prefix) / "django-wheels"
@@ -87,10 +86,7 @@ def check(tmp_path: Path, packages: Path) -> Check:
         write_files(tmp_path, base | (files or {}))
         before = sorted(tmp_path.rglob("*"))
         env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(packages), **variables}
-        links = Links(entries=tuple(filter(None, [variables.pop("PERSISTENT_PATHS", "")])))
-        container = ContainerSpec(
-            command=prefix_links(links, ()), env=tuple(f"{name}={value}" for name, value in variables.items())
-        )
+        container = ContainerSpec(env=tuple(f"{name}={value}" for name, value in variables.items()))
         spec = replace(SPEC, task=TaskSpec(driver="process", container=container))
         argv, source = build_probe_command(SettingsTarget(Service(id="s", spec=spec), str(tmp_path), (ADDRESS,)))
         line = f"export SWARMBUS_TASK_ID={shlex.quote(str(tmp_path))}; {prefix} exec {shlex.join((sys.executable, str(tmp_path / 'gunicorn')))} {argument}"
@@ -148,16 +144,15 @@ def test_django_warning_selects_production_module(check: Check) -> None:
 
 def test_django_warning_never_selects_settings_with_another_database(check: Check) -> None:
     production = "from .settings import *\nDEBUG = False\nDATABASES = {'default': {'NAME': 'other'}}"
-    assert check(SAFE + "DEBUG = True", {"shop/production.py": production}).hints[1:] == (
-        "in shop/settings.py:4, write `DEBUG = False`",
+    assert check(SAFE + "DEBUG = True", {"shop/production.py": production}).hints == (
+        "in the settings, write `DEBUG = False`, and deploy again",
     )
 
 
-def test_django_warning_names_lines_when_variable_would_break_site(check: Check) -> None:
+def test_django_warning_lists_edits_when_variable_would_break_site(check: Check) -> None:
     report = check("import os\nSECRET_KEY = 'hunter2'\nDEBUG = not os.getenv('PROD')\nALLOWED_HOSTS = []")
     assert report.hints[0] == f"run `swarmctl env set shop {NEW_KEY}`"
-    assert report.hints[1].startswith("no variable controls ALLOWED_HOSTS or SECRET_KEY,")
-    assert [each.split(",")[0] for each in report.hints[2:]] == [f"in shop/settings.py:{line}" for line in (3, 4, 2)]
+    assert all(each in report.hints[1] for each in ("DEBUG = False", '"shop.test" to ALLOWED_HOSTS', "SECRET_KEY = "))
 
 
 LITERALS = "SECRET_KEY = 'hunter2'\nDEBUG = True\nALLOWED_HOSTS = ['old.test']\n"
@@ -277,18 +272,15 @@ def test_django_check_skips_server_of_other_framework(check: Check) -> None:
     assert check("DEBUG = True", {"api.py": "raise SystemExit"}, argument="api:app") is None
 
 
-@pytest.mark.parametrize(
-    ("content", "persistent", "text"),
-    [(None, "", "is lost whenever"), (None, "db.sqlite3", "has no tables\n"), ("x", "", "unapplied migrations (2)")],
-)
+@pytest.mark.parametrize(("content", "text"), [(None, "has no tables\n"), ("x", "unapplied migrations (2)")])
 def test_django_check_reports_database_without_tables(
-    check: Check, tmp_path: Path, content: str | None, persistent: str, text: str
+    check: Check, tmp_path: Path, content: str | None, text: str
 ) -> None:
     if content:
         script = "import sqlite3; sqlite3.connect('db.sqlite3').execute('create table x (y)')"
         subprocess.run((sys.executable, "-c", script), cwd=tmp_path, check=True)
     database = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db.sqlite3'}}\n"
-    report = check(SAFE + database + "INSTALLED_APPS = ['django.contrib.contenttypes']", PERSISTENT_PATHS=persistent)
+    report = check(SAFE + database + "INSTALLED_APPS = ['django.contrib.contenttypes']")
     assert not report.dangers
     assert [text in each for each in report.warnings] == [True]
 
@@ -299,7 +291,7 @@ def test_django_check_reports_database_without_tables(
         rb'"changes": {"A": "=$(id)"}',
         rb'"changes": {"A;B": "key"}',
         rb'"changes": {"A\n": "key"}',
-        rb'"locations": {"DEBUG": "\u001b[2J"}',
+        rb'"script": "\u001b[2J"',
         b'"script": "' + b"a" * 201 + b'"',
         b'"script": "\xff"',
         pytest.param(b'"other": ' + b"[" * 60_000, id="nested"),

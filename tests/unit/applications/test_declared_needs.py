@@ -43,6 +43,7 @@ def depend_on(*names: str) -> dict[str, str]:
             {"Pipfile": "[packages]\npsycopg2 = '*'\nFlask_Migrate = '*'", "migrations/env.py": ""},
             [CREATE, "RELEASE_COMMAND='FLASK_APP=shop:app python -m flask db upgrade'"],
         ),
+        ({"Dockerfile": "FROM a\nENV DB=/data/a.db\nVOLUME /data /files"}, ["PERSISTENT_PATHS=/files"]),
         ({"Dockerfile": "FROM a\nWORKDIR /app\nVOLUME /app/data /tmp"}, ["PERSISTENT_PATHS=data"]),
         ({"Dockerfile": "FROM a\nWORKDIR /app\nVOLUME /app/src /etc /app", "src/a.js": ""}, []),
     ],
@@ -74,3 +75,9 @@ def test_unsupported_manifests_are_named(tmp_path: Path) -> None:
     assert next(warn_about_unsupported_manifests(tmp_path)).startswith(
         "warning: railway.json, .do/app.yaml are ignored"
     )
+
+
+def test_database_is_found_when_requirements_are_utf16(tmp_path: Path) -> None:
+    """PowerShell writes the output of `pip freeze` in this encoding."""
+    (tmp_path / "requirements.txt").write_text("flask\r\npsycopg2==2.9\r\n", encoding="utf-16")
+    assert [each.source for each in detect_needs(tmp_path, {}).databases] == ["psycopg2 in requirements.txt"]

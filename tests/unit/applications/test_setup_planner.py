@@ -14,7 +14,6 @@ from swarmbus.features.applications.core.setup.text import format_reminder
 from swarmbus.features.applications.detection.manifests.model import AppManifest, DeclaredVariable
 from swarmbus.features.applications.detection.needs.model import (
     AppNeeds,
-    DataPath,
     Migration,
     VariableNeed,
     VariableRole,
@@ -283,16 +282,6 @@ def test_setup_offers_to_keep_files_only_if_no_other_command_precedes_it() -> No
 
 
 def test_data_directories_share_one_variable_with_sqlite_files() -> None:
-    needs = AppNeeds(sqlite_files=("a.db", "data/b.db"), data_paths=(DataPath("data", "VOLUME"),))
+    needs = AppNeeds(sqlite_files=("a.db", "data/b.db"), data_paths=("data",))
     assert [each.values for each in plan(needs).items] == [{"PERSISTENT_PATHS": "a.db,data"}]
     assert not plan(needs, persistent_paths=("a.db", "data")).items
-
-
-def test_setup_moves_data_only_before_application_has_any() -> None:
-    needs = AppNeeds(data_paths=(DataPath("/data", "VOLUME", {"DB": "/data/a.db"}),))
-    assert plan(needs).items[0].values == {"PERSISTENT_PATHS": "/data", "DB": "/data/a.db"}
-    (item,) = plan(needs, has_worked=True).items
-    assert item.warning
-    assert not item.is_automatic
-    assert not plan(needs, has_unsaved_data=True).items
-    assert not plan(needs, environment={"DB": "other"}).items

@@ -51,16 +51,12 @@ class EffectiveSettings(Struct, frozen=True, kw_only=True):
     found: frozenset[_Flag] = frozenset()
     left: frozenset[_Flag] = frozenset()
     """The state with ``changes``."""
-    is_complete: bool = True
-    """Whether there was time to try each variable."""
     changes: Annotated[dict[_Name, _Change], Meta(max_length=10)] = {}
     """For each variable to set, ``=VALUE``, ``key``, ``url``, or the format of a list of hosts."""
-    locations: dict[_Name, _Path] = {}
     script: _Path = ""
     unapplied: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
-    empty_sqlite: _Path = ""
-    """The default database, if it is a SQLite file without content."""
-    is_saved: bool = False
+    is_empty: bool = False
+    """Whether the default database is a SQLite file without content."""
     missing: str = ""
     """The unset variable that the settings read last before they failed. Only a setup gets this and the next fields."""
     read: tuple[_Name, ...] = ()
@@ -139,10 +135,8 @@ class SettingsAdvice:
     def _suggest_steps(self, *, shows_values: bool) -> Iterator[Remedy | str]:
         """Yield the steps that fix all problems, in order. Without ``shows_values``, they have no current value."""
         settings, assignments = self._settings, []
-        if command := self._format_override_command(shows_values=shows_values):
-            yield suggest("run ", host_script(command))
-            return
-        changes = {"SECRET_KEY": "key"} if "weak_key" in settings.left else {}
+        overrides = self._list_override_changes()
+        changes = overrides or ({"SECRET_KEY": "key"} if "weak_key" in settings.left else {})
         for name, change in (settings.changes | changes).items():
             old = self._variables.get(name, "") if change in {"commas", "spaces", "json"} else ""
             if old and (not shows_values or "{{" in old):  # `env set` would store a template as literal text.
@@ -153,30 +147,29 @@ class SettingsAdvice:
             yield "the production settings redirect to HTTPS, so first set `x-ingress: {host: NAME, tls: auto}` on port 443"
         if assignments and not self._app:
             yield f"set these variables in the stack file, and deploy again: {' '.join(assignments)}"
-        elif assignments and "needs_build" in settings.left - settings.found:  # Pages fail until collectstatic has run.
-            yield suggest(
-                "run ",
-                host_script(
-                    f"swarmctl env set {self._app} {' '.join(assignments)} --check-path none && {self._deploy}"
-                ),
-            )
         elif assignments:
-            yield suggest("run ", host_script(f"swarmctl env set {self._app} {' '.join(assignments)}"))
-        if edits := list(self._list_edits()):
-            reason = "no variable controls" if settings.is_complete else "no variable was found for"
-            # The probe drops a variable for DEBUG if the hosts need an edit.
-            names = [name for name, _ in edits if name != "DEBUG" or "rejects_host" not in settings.left]
-            yield f"{reason} {' or '.join(names)}, so change the settings, and deploy again"
-            yield from (text for _, text in edits)
+            command = f"swarmctl env set {self._app} {' '.join(assignments)}"
+            if overrides:
+                command += f" && {self._deploy}"
+            elif "needs_build" in settings.left - settings.found:  # Pages fail until collectstatic has run.
+                command += f" --check-path none && {self._deploy}"
+            yield suggest("run ", host_script(command))
+        edits = {
+            "debug": "write `DEBUG = False`",
+            "rejects_host": f"add {', '.join(map(json.dumps, self._hosts))} to ALLOWED_HOSTS",
+            "weak_key": 'write `import os; SECRET_KEY = os.environ["SECRET_KEY"]`',
+        }
+        if not overrides and (needed := [text for flag, text in edits.items() if flag in settings.left]):
+            yield f"in the settings, {', '.join(needed)}, and deploy again"
 
-    def _format_override_command(self, *, shows_values: bool) -> str:
-        """Return one command that replaces the other steps, if those include edits and a build can override settings."""
+    def _list_override_changes(self) -> dict[str, str]:
+        """Return the changes that replace edits of the settings, if a build can override those."""
         settings, variables = self._settings, self._variables
         names = [name for flag, name in OVERRIDABLE.items() if flag in settings.left]
         listed = self._list_overridden()
         if not self._app or self._spec.task.driver != "process" or not set(names) - set(listed):
-            return ""
-        changes = dict(settings.changes)
+            return {}
+        changes = {}
         if "SECRET_KEY" in names and not variables.get(KEY_VARIABLE):
             changes[KEY_VARIABLE] = "key"
         if "ALLOWED_HOSTS" in names:
@@ -184,13 +177,7 @@ class SettingsAdvice:
         if "DEBUG" in names and WHITENOISE_VARIABLE not in variables:
             changes[WHITENOISE_VARIABLE] = "=1"
         changes[OVERRIDE_VARIABLE] = "=" + ",".join(dict.fromkeys((*listed, *names)))
-        old = {name: variables.get(name, "") for name, each in changes.items() if each in {"commas", "spaces", "json"}}
-        if "needs_https" in settings.left - settings.found or any(
-            x and (not shows_values or "{{" in x) for x in old.values()
-        ):
-            return ""
-        text = " ".join(f"{name}={self._format_value(each, old.get(name, ''))}" for name, each in changes.items())
-        return f"swarmctl env set {self._app} {text} && {self._deploy}"
+        return changes
 
     def _list_overridden(self) -> list[str]:
         known = (*OVERRIDABLE.values(), "DATABASES", _REDIRECT)
@@ -222,30 +209,11 @@ class SettingsAdvice:
             return shlex.quote(mark.join(filter(None, (old, *self._hosts))))
         return shlex.quote(self._url if change == "url" else change[1:])
 
-    def _list_edits(self) -> Iterator[tuple[str, str]]:
-        lines: dict[_Flag, tuple[str, str]] = {
-            "debug": ("DEBUG", "write `DEBUG = False`"),
-            "rejects_host": ("ALLOWED_HOSTS", f"add {', '.join(map(json.dumps, self._hosts))} to ALLOWED_HOSTS"),
-            "weak_key": ("SECRET_KEY", 'write `import os; SECRET_KEY = os.environ["SECRET_KEY"]`'),
-        }
-        for name, line in (each for flag, each in lines.items() if flag in self._settings.left):
-            location = self._settings.locations.get(name)
-            yield name, f"in {shlex.quote(location) if location else 'the settings'}, {line}"
-
     def _list_database_warnings(self) -> Iterator[str]:
         settings = self._settings
         script = shlex.quote(settings.script or "manage.py")
         migrate = f"run `swarmctl exec {self._name} python {script} migrate`"
-        if settings.empty_sqlite and not settings.is_saved:
-            fix = "put it on a volume, or use a database server"
-            if self._app:
-                fix = f"run `{self._deploy} --setup`, which offers a database server or a volume"
-            hint = "" if Fixable.SQLITE in self._offered else f"\n  hint: if the application stores data, {fix}"
-            yield (
-                f"the database of {self._name} is the SQLite file {shlex.quote(settings.empty_sqlite)}, which has no "
-                f"tables and is lost whenever a task is replaced{hint}"
-            )
-        elif settings.empty_sqlite:
+        if settings.is_empty and Fixable.SQLITE not in self._offered:
             yield f"the database of {self._name} has no tables\n  hint: {migrate}"
         elif settings.unapplied:
             yield f"the database of {self._name} has unapplied migrations ({settings.unapplied})\n  hint: {migrate}"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarmbus.features.applications.detection.needs.variable_names import is_variable_name
 from swarmbus.features.releases.interface.attachments import DatabaseKind
@@ -32,46 +32,11 @@ _PORTS: Final = {
     DatabaseKind.MYSQL: "3306",
     DatabaseKind.MONGODB: "27017",
 }
-_PORT_PATTERNS: Final = {kind: re.compile(rf"(?:[:.`]|port |', ){port}(?![\d.]\d|\d)") for kind, port in _PORTS.items()}
 _CONNECTION_FAILURE: Final = re.compile(
     r"(?i)ECONNREFUSED|ENOTFOUND|EAI_AGAIN|connection refused|connect call failed|can't (?:reach|connect)"
     r"|could not connect|connection (?:to server .{0,400})?failed|error -?\d+ connecting|cannot assign requested address"
     r"|no such host|name or service not known|failure in name resolution|no such file or directory"
 )
-_UNKNOWN_HOST: Final = re.compile(
-    r"""(?:could not translate host name|failed to resolve host|Unknown (?:MySQL )?server host|ENOTFOUND|EAI_AGAIN"""
-    r"""|\blookup|Can't reach database server at|Error -\d connecting to|MySQL server on) ["'`]?([\w-]{1,63})(?![\w.-])"""
-)
-"""Matches only a name without dots, as a Compose service has."""
-_HOST_KINDS: Final = {
-    re.compile(r"redis|valkey|cache"): DatabaseKind.REDIS,
-    re.compile(r"mysql|maria"): DatabaseKind.MYSQL,
-    re.compile(r"mongo"): DatabaseKind.MONGODB,
-    re.compile(r"postgres|pgsql|database|(?:^|[_-])(?:db|pg)(?:$|[_-])"): DatabaseKind.POSTGRES,
-}
-_DRIVERS: Final = {
-    DatabaseKind.MYSQL: re.compile(r"(?i)mysql|mariadb"),
-    DatabaseKind.MONGODB: re.compile(r"(?i)mongo"),
-    DatabaseKind.POSTGRES: re.compile(r"psycopg|asyncpg|node_modules/pg"),
-}
-_NO_ADDRESS: Final = {
-    DatabaseKind.POSTGRES: (
-        re.compile(
-            r"settings\.DATABASES is improperly configured|SASL: .{0,100}client password must be a string"
-            r"|Either 'SQLALCHEMY_DATABASE_URI' or|Expected string or URL object, got None"
-            r"|Could not parse (?:SQLAlchemy|rfc1738) URL from (?:string ''|given URL string)"
-            r"|no PostgreSQL user name specified|Knex: Timeout acquiring a connection|SequelizeConnectionRefusedError"
-            r"|AggregateError[\s\S]{0,600}node_modules/pg(?:-pool)?/"
-            r"|asyncpg/connect_utils(?:(?!asyncpg/connect_utils)[\s\S]){0,3000}socket\.gaierror"
-        )
-    ),
-    DatabaseKind.REDIS: re.compile(r"\[ioredis\] Unhandled error event: AggregateError|MaxRetriesPerRequestError"),
-    DatabaseKind.MYSQL: re.compile(r"Can't connect to (?:local )?(?:MySQL )?server (?:on|through socket)"),
-    DatabaseKind.MONGODB: re.compile(
-        r"The `uri` parameter to `openUri\(\)` must be a string|Mongo\w*ServerSelectionError"
-    ),
-}
-"""The errors that don't include the port."""
 _NAME: Final = r"([A-Z][A-Z0-9_]{1,63})"
 _MISSING_VARIABLE: Final = (
     re.compile(rf"""(?m)^.{{0,80}}KeyError: ['"]{_NAME}['"]"""),
@@ -108,11 +73,6 @@ _SERVER_START: Final = re.compile(
     r"(?i)listening|running (?:on|at)|serving|start(?:ing|ed) \S{0,20} ?(?:server|gunicorn)"
 )
 _MIGRATE_COMMAND: Final = re.compile(r"migrat|(?:db|alembic)[ :](?:upgrade|push)|(?:init|create)[_-]?db")
-_MISSING_DRIVER: Final = re.compile(
-    r"""(?:No module named|Cannot find (?:module|package)|Error loading|Please install) ['"]?"""
-    r"(psycopg2|psycopg|asyncpg|MySQLdb|pymysql|pymongo|redis|ioredis|pg|mysql2|mongodb|mongoose)(?![\w./-])"
-)
-_PACKAGES: Final = {"psycopg2": "psycopg2-binary", "psycopg": "psycopg[binary]", "MySQLdb": "mysqlclient"}
 _DENIED_EXTENSION: Final = re.compile(r'permission denied to create extension "(\w[\w-]{0,62})"')
 _UNAVAILABLE_EXTENSION: Final = re.compile(r'extension \\?"([\w-]{1,63})\\?" is not available')
 _EXTENSION_OBJECTS: Final = {
@@ -128,41 +88,14 @@ _EXTENSION_OBJECTS: Final = {
 _MISSING_OBJECTS: Final = {re.compile(f"(?:{each}) does not exist"): name for each, name in _EXTENSION_OBJECTS.items()}
 
 
-class Unreachable(NamedTuple):
-    """A database server for which an application has no address, or only its developer's."""
-
-    kind: DatabaseKind
-    host: str = ""
-    """The name that can't be resolved, if any."""
+def find_unreachable_servers(text: str) -> list[DatabaseKind]:
+    """Return the kinds of servers at whose default port a connection failed."""
+    return [kind for kind, port in _PORTS.items() if has_connection_failure(text, port)]
 
 
-def find_unreachable_servers(text: str) -> list[Unreachable]:
-    found: dict[DatabaseKind, Unreachable] = {}
-    driver = next((kind for kind, pattern in _DRIVERS.items() if pattern.search(text)), DatabaseKind.POSTGRES)
-    for line in text.splitlines():
-        match = _UNKNOWN_HOST.search(line)
-        host = match[1] if match and match[1] != "localhost" else ""
-        kind = _find_kind_by_port(line) if _CONNECTION_FAILURE.search(line) else None
-        if kind := kind or _find_kind_by_host(host, driver):
-            found.setdefault(kind, Unreachable(kind, host))
-    kinds = [kind for kind, pattern in _NO_ADDRESS.items() if pattern.search(text)]
-    # Django, SQLAlchemy, Knex, and Sequelize report the same error for any kind of server.
-    if found.keys() - {DatabaseKind.REDIS} or DatabaseKind.MYSQL in kinds:
-        kinds = [each for each in kinds if each is not DatabaseKind.POSTGRES]
-    return [*found.values(), *(Unreachable(each) for each in kinds if each not in found)]
-
-
-def _find_kind_by_port(line: str) -> DatabaseKind | None:
-    return next((kind for kind, pattern in _PORT_PATTERNS.items() if pattern.search(line)), None)
-
-
-def _find_kind_by_host(host: str, driver: DatabaseKind) -> DatabaseKind | None:
-    kind = next((kind for pattern, kind in _HOST_KINDS.items() if pattern.search(host.lower())), None)
-    return driver if kind is DatabaseKind.POSTGRES else kind
-
-
-def has_connection_failure(text: str, port: str) -> bool:
-    return any(port in re.findall(r"\w+", line) and _CONNECTION_FAILURE.search(line) for line in text.splitlines())
+def has_connection_failure(text: str, host_or_port: str) -> bool:
+    pattern = re.compile(rf"""[:.`"' ]{re.escape(host_or_port)}(?![\w-]|\.\w)""")
+    return any(pattern.search(line) and _CONNECTION_FAILURE.search(line) for line in text.splitlines())
 
 
 def find_missing_variables(text: str) -> list[str]:
@@ -192,16 +125,6 @@ def has_failed_migration(command: str, lines: Sequence[str]) -> bool:
     *ignored, _ = re.split(r";|\|\|", command)
     start = next((index for index, line in enumerate(lines) if _SERVER_START.search(line)), len(lines))
     return any(map(_MIGRATE_COMMAND.search, ignored)) and any(map(ERROR_LINE.match, lines[:start]))
-
-
-def find_missing_driver(text: str) -> str:
-    """Return the package of a driver that failed to load, or an empty string."""
-    if "Error loading psycopg2 or psycopg module" in text:
-        return _PACKAGES["psycopg"]
-    if "Postgres package has not been found installed" in text:
-        return "pg"
-    modules = _MISSING_DRIVER.findall(text)
-    return _PACKAGES.get(modules[-1], modules[-1]) if modules else ""
 
 
 def find_unavailable_extension(text: str) -> str:

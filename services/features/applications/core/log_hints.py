@@ -9,6 +9,7 @@ from typing import Final
 
 from swarmbus.features.applications.core import log_errors
 from swarmbus.features.applications.core.recipes import format_recipe_command
+from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import FIXABLE_DATABASES
 from swarmbus.features.applications.detection.needs.variable_names import (
     find_database_field,
@@ -31,16 +32,6 @@ from swarmbus.kit.model.workloads.app_variables import (
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 
 LINE_LENGTH_MAX: Final = 1000
-_TITLES: Final = {
-    DatabaseKind.POSTGRES: "PostgreSQL",
-    DatabaseKind.REDIS: "Redis",
-    DatabaseKind.MYSQL: "MySQL",
-    DatabaseKind.MONGODB: "MongoDB",
-}
-_EXAMPLE_NAMES: Final = {
-    DatabaseKind.POSTGRES: ("DB_HOST", "DB_PORT", "DB_NAME", "DB_USER", "DB_PASSWORD"),
-    DatabaseKind.REDIS: ("REDIS_HOST", "REDIS_PORT", "REDIS_PASSWORD"),
-}
 _MISSING_ENV_FILE: Final = re.compile(
     r"(?im)^(?=.*(?<!\w)\.env(?![\w.-])).*(?:not found|no such file|not exist|failed to find|error loading)"
 )
@@ -180,29 +171,25 @@ class _Hints:
         down = set()
         for kind, link in self._attached.items():
             port = re.search(r"@127\.0\.0\.1:(\d+)", self._env.get(f"{link.prefix}_URL", ""))
-            if port and log_errors.has_connection_failure(self._text, port[1]):
+            if log_errors.has_connection_failure(self._text, port[1] if port else link.name):
                 down.add(kind)
                 yield f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
-        for server in log_errors.find_unreachable_servers(self._text):
-            if server.kind not in down and not self._is_offered(server.kind):
-                yield self._describe_unreachable(server)
+        for kind in log_errors.find_unreachable_servers(self._text):
+            if kind not in down and not self._is_offered(kind):
+                yield self._describe_unreachable(kind)
 
-    def _describe_unreachable(self, server: log_errors.Unreachable) -> str:
-        kind, link = server.kind, self._attached.get(server.kind)
-        if link is not None and link.name == server.host:
-            return f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
-        if link is None:
-            problem = (
-                f"the host {server.host} doesn't exist" if server.host else f"no {_TITLES[kind]} database is attached"
-            )
-            return f"{problem}; {self._suggest_server(kind, {})}"
+    def _describe_unreachable(self, kind: DatabaseKind) -> str:
+        if (link := self._attached.get(kind)) is None:
+            return f"no {ENGINE_NAMES[kind]} database is attached; {self._suggest_server(kind, {})}"
         problem = f"the application doesn't use the address of database {link.name}"
         stored = map_database_variables(kind, self._spec.annotations.labels.get(VARIABLES_LABEL, "").split())
         if stored:
             unset = f"swarmctl env unset {self._app} {' '.join(stored)}"
             command = f"{self._format_attach(link, stored)} && {unset} && {self._deploy}"
             return f"{problem}, because `env set` takes precedence; run `{command}`"
-        templates = map_database_variables(kind, _EXAMPLE_NAMES[kind])
+        templates = map_database_variables(
+            kind, _list_related_names("REDIS_HOST" if kind is DatabaseKind.REDIS else "DB_HOST")
+        )
         return (
             f"{problem}; if the code has a fixed address, replace that with the variable {link.prefix}_URL, and deploy "
             f"again; if it reads other variables, name them, as in `{self._format_attach(link, templates)}`"
@@ -210,7 +197,9 @@ class _Hints:
 
     def _suggest_server(self, kind: DatabaseKind, templates: Mapping[str, str]) -> str:
         if kind in RECIPE_KINDS:
-            return f"to run {_TITLES[kind]}, follow the steps that `{format_recipe_command(kind, self._app)}` prints"
+            return (
+                f"to run {ENGINE_NAMES[kind]}, follow the steps that `{format_recipe_command(kind, self._app)}` prints"
+            )
         if link := self._attached.get(kind):
             return f"run `{self._format_attach(link, templates)} && {self._deploy}`"
         name = f"{self._app}_redis --engine valkey" if kind is DatabaseKind.REDIS else f"{self._app}_db"
@@ -227,8 +216,6 @@ class _Hints:
             for pattern, (reason, template) in _URL_REMEDIES.items():
                 if pattern.search(self._text):
                     yield f"{reason}: run `{self._format_attach(link, dict.fromkeys(names, template))} && {self._deploy}`"
-        if package := log_errors.find_missing_driver(self._text):
-            yield f"a database driver is missing; add {package} to the production dependencies, and deploy again"
 
     def _list_schema_hints(self) -> Iterator[str]:
         link, extensions = self._attached.get(DatabaseKind.POSTGRES), {*log_errors.find_missing_extensions(self._text)}

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.runtime.text_files import read_text
+from swarmbus.kit.runtime.text_files import FILE_BYTES_MAX, read_text
 from swarmbus.spec.text_files import read_user_file
 
 DEPTH_MAX: Final = 3
@@ -68,12 +68,22 @@ def _list_visible_entries(directory: Path) -> list[os.DirEntry[str]]:
         return sorted((each for each in entries if not each.name.startswith(".")), key=lambda each: each.name)
 
 
-def read_optional_text(path: Path) -> str:
+def read_optional_text(path: Path, limit: int = FILE_BYTES_MAX) -> str:
     """Return a file's text, or an empty string if the file is missing or unreadable."""
     try:
-        return read_text(path) if path.is_file() else ""
-    except (OSError, UnicodeDecodeError):
+        return read_text(path, limit) if path.is_file() else ""
+    except (OSError, ValueError):
         return ""
+
+
+def read_source_text(path: Path) -> str:
+    """Return a file's text, or an empty string if the file is missing, unreadable, or too large to be handwritten."""
+    return read_optional_text(path, 256 << 10)
+
+
+def is_inside(directory: Path, path: Path) -> bool:
+    """Return whether a path stays in a directory when its symbolic links are followed."""
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
 
 
 def read_json_object(path: Path) -> dict[str, Any]:

@@ -171,24 +171,16 @@ def _start_until_setup(root: str, entry: str) -> Any:
     return settings._wrapped
 
 
-def _parse_own_modules(root: str) -> Iterator[tuple[str, ast.AST]]:
-    """Yield the application's modules that were imported. A module follows those that it imports."""
+def _is_in_source(root: str, key: str) -> bool:
+    """Return whether a key is a literal in one of the application's modules that were imported."""
     for module in list(sys.modules.values()):
         path = os.path.abspath(str(getattr(module, "__dict__", {}).get("__file__") or "/"))
         if path.startswith((f"{root}/", f"{os.getcwd()}/")) and not re.search(r"-packages/|/lib/python", path):
             with suppress(SyntaxError, ValueError):
-                yield path, ast.parse(_read_source(Path(path)))
-
-
-def _inspect_source(root: str, key: str) -> tuple[dict[str, str], bool]:
-    """Return the location of each setting's last assignment, and whether the source has the key."""
-    locations, has_key = {}, False
-    for path, tree in _parse_own_modules(root):
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-                locations[node.id] = f"{os.path.relpath(path, os.environ['SWARMBUS_PROBE_BASE'])}:{node.lineno}"
-            has_key = has_key or any(value == key for name, value in ast.iter_fields(node) if name in {"value", "s"})
-    return {name: locations[name] for name in ("DEBUG", "SECRET_KEY", "ALLOWED_HOSTS") if name in locations}, has_key
+                nodes = ast.walk(ast.parse(_read_source(Path(path))))
+                if any(vars(node).get(field) == key for node in nodes for field in ("value", "s")):
+                    return True
+    return False
 
 
 def _lacks_static_manifest(settings: Any) -> bool:
@@ -230,15 +222,13 @@ class _Probe:
         except (Exception, SystemExit):  # noqa: BLE001 - the application's code can raise anything
             return {"missing": [each for each in read if each not in set(os.environ)][-1:]}
         key, database = str(settings.SECRET_KEY or ""), settings.DATABASES.get("default", {})
-        locations, has_key = _inspect_source(request["root"], key)
         is_allowed = importlib.import_module("django.http.request").validate_host
-        is_literal = bool(key) and has_key and key not in {each.strip() for each in given}
+        is_literal = bool(key) and _is_in_source(request["root"], key) and key not in {each.strip() for each in given}
         used = [*sys.modules, *map(vars(settings).get, ("MIDDLEWARE", "STORAGES", "STATICFILES_STORAGE"))]
         has_file_server = re.search(r"whitenoise|servestatic|dj_static|storages\.backends", str(used))
         return {
             "read": [each for each in dict.fromkeys(read) if re.fullmatch(r"[A-Z][A-Z0-9_]{0,63}", str(each))],
             "module": os.environ.get(_MODULE_VARIABLE, ""),
-            "locations": locations,
             "debug": bool(settings.DEBUG),
             "weak_key": is_literal or key.startswith("django-insecure-") or (not key and "command" in request),
             "rejects_host": not all(is_allowed(each.lower(), settings.ALLOWED_HOSTS) for each in request["hosts"]),
@@ -327,18 +317,11 @@ class _Probe:
 
     def _inspect_database(self) -> dict[str, Any]:
         engine, name, *_ = self._first["database"]
-        base = os.environ["SWARMBUS_PROBE_BASE"]
         if "sqlite" in engine or "spatialite" in engine:
             if "memory" in name or not name:
                 return {}
             if not os.path.isfile(name) or not os.path.getsize(name):  # A connection would create the file.
-                volumes = tuple(f"{os.path.realpath(os.path.join(base, each))}/" for each in self._request["volumes"])
-                is_saved = f"{os.path.realpath(name)}/".startswith(volumes)
-                path = os.path.abspath(name)
-                return {
-                    "empty_sqlite": path[len(base) + 1 :] if path.startswith(f"{base}/") else path,
-                    "is_saved": is_saved,
-                }
+                return {"is_empty": True}
         return _run_in_child(self._count_unapplied_migrations) if engine else {}
 
     def _describe_needs(self) -> dict[str, Any]:
@@ -370,9 +353,7 @@ class _Probe:
             "kind": "django",
             "found": [each for each in flags if self._first[each]],
             "left": [each for each in flags if self._state[each]],
-            "is_complete": time.monotonic() <= self._deadline,
             "changes": {name: self._describe_change(name, value) for name, value in self._changes.items()},
-            "locations": self._state["locations"],
             "script": os.path.relpath(script, os.environ["SWARMBUS_PROBE_BASE"]) if script else "",
             **(self._describe_needs() if "command" in self._request else self._inspect_database()),
         }

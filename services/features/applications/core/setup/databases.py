@@ -103,13 +103,11 @@ def plan_databases(
                 notes.append(f"{state.name} {usage}; to start over with {item.subject}{command}")
         elif need.is_optional and not any(name in required for name in list_address_variables(need)):
             notes.append(f"optional: {item.subject} ({need.source}){command}")
-        elif item.is_recipe:
-            items.append(_spell_out_recipe(item, need, needs, state))
-            variables.update(need.variables)
-        elif state.has_worked and item.database and _has_remote_default(need, needs, state):
+        elif state.has_worked and (item.database or item.is_recipe) and _has_remote_default(need, needs, state):
             items.append(_leave_to_user(item, need, state))
             variables.update(need.variables)
         else:
+            item = _spell_out_recipe(item, need, state) if item.is_recipe else item
             items.append(item._replace(is_declared=is_new and item.is_automatic))
             variables.update(need.variables, _USUAL_TEMPLATES.get(need.kind, ()) if is_primary else ())
             uses_server |= is_storage and item.is_automatic
@@ -117,9 +115,7 @@ def plan_databases(
     return DatabasePlan(items, notes, variables, uses_server, _has_own_data(needs, storage, items, state))
 
 
-def _spell_out_recipe(item: SetupItem, need: DatabaseNeed, needs: AppNeeds, state: AppState) -> SetupItem:
-    if state.has_worked and _has_remote_default(need, needs, state):
-        return _leave_to_user(item, need, state)
+def _spell_out_recipe(item: SetupItem, need: DatabaseNeed, state: AppState) -> SetupItem:
     if state.is_preview:  # The server would outlive the preview.
         return item
     templates = {x: text for x, text in need.variables.items() if x not in state.environment or x in state.defaults}
@@ -181,12 +177,7 @@ def _merge_needs(detected: Sequence[DatabaseNeed], declared: Sequence[DatabaseNe
         first, is_declared = merged[index]
         others = {name for each in declared for name in each.variables}
         added = {name: text for name, text in need.variables.items() if name not in others}
-        first = first._replace(
-            variables={**added, **first.variables},
-            extensions=tuple(dict.fromkeys((*first.extensions, *need.extensions))),
-            is_optional=first.is_optional and need.is_optional,
-        )
-        merged[index] = first, is_declared
+        merged[index] = first._replace(variables={**added, **first.variables}), is_declared
     return [
         (
             need._replace(variables={name: text for name, text in need.variables.items() if is_printable_name(name)}),

@@ -21,13 +21,7 @@ from swarmbus.features.applications.core.setup.model import (
     format_env_command,
 )
 from swarmbus.features.applications.detection.manifests.model import AppManifest
-from swarmbus.features.applications.detection.needs.model import (
-    AppNeeds,
-    DataPath,
-    Migration,
-    VariableNeed,
-    VariableRole,
-)
+from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
@@ -56,7 +50,6 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     has_chosen_file = names_sqlite_file(state.environment.values()) and not state.has_unused_volume
     uses_default_files = not databases.uses_server and not has_chosen_file
     files = needs.sqlite_files if uses_default_files else ()
-    has_database = databases.uses_server or has_chosen_file or bool(files) or state.has_unsaved_data
     items = (
         *databases.items,
         *(
@@ -67,7 +60,7 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
         *_plan_migration(
             needs.migration if databases.uses_server or files else None, state, has_own_data=databases.is_own
         ),
-        *_plan_storage(files, _select_data_paths(needs.data_paths, state, has_database=has_database), state),
+        *_plan_files(files, () if state.has_stack_file else needs.data_paths, state),
         *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
     )
     notes = databases.notes if items or not state.has_worked else []
@@ -222,50 +215,26 @@ def _plan_migration(migration: Migration | None, state: AppState, *, has_own_dat
         yield item
 
 
-def _select_data_paths(paths: Sequence[DataPath], state: AppState, *, has_database: bool) -> list[DataPath]:
-    """Return the places that need a volume, each with its unset variables. A database that is in use is never moved."""
-    selected = []
-    for each in () if state.has_stack_file or state.environment.get(PERSISTENT_PATHS) == "" else paths:
-        unset = {name: value for name, value in each.variables.items() if name not in state.environment}
-        is_elsewhere = any(state.environment.get(name, value) != value for name, value in each.variables.items())
-        is_replaced = has_database and names_sqlite_file(unset.values())
-        if not (is_elsewhere or is_replaced or is_covered(each.path, state.persistent_paths)):
-            selected.append(each._replace(variables=unset))
-    return selected
-
-
-def _plan_storage(sqlite_files: Sequence[str], places: Sequence[DataPath], state: AppState) -> Iterator[SetupItem]:
-    """Yield the volumes. Only the user may move the data of an application that may already have some."""
-    moved = [each for each in places if each.variables and (state.has_worked or state.has_volumes)]
-    items = list(_plan_files(sqlite_files, [each for each in places if each not in moved], state))
-    yield from items
-    if moved and not items:  # Both would set the same variable.
-        (item,) = _plan_files((), moved, state)
-        warning = f"{state.name} would no longer see the data that it has stored elsewhere"
-        yield item._replace(values={}, warning=warning)
-
-
-def _plan_files(sqlite_files: Sequence[str], places: Sequence[DataPath], state: AppState) -> Iterator[SetupItem]:
+def _plan_files(sqlite_files: Sequence[str], volumes: Sequence[str], state: AppState) -> Iterator[SetupItem]:
     """Yield the volume for the files that running tasks have, and for those that the application would create."""
     stored = state.environment.get(PERSISTENT_PATHS)
     # Only the tasks show where a container has its files, or whether a stack file's volume has them.
     expected = () if state.has_mounts or not state.is_native else sqlite_files
     valid = (format_entry(x, is_file=True) for x in expected if PATH_PATTERN.fullmatch(x) and _is_relative(x))
     paths = [x for x in dict.fromkeys((*valid, *state.unsaved_files)) if not is_covered(x, state.persistent_paths)]
-    directories = list(dict.fromkeys(each.path for each in places))
+    directories = [each for each in dict.fromkeys(volumes) if not is_covered(each, state.persistent_paths)]
     paths = [*(each for each in paths if not is_covered(each, directories)), *directories]
     if not paths or stored == "":
         return
     subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
     values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
-    values |= {name: value for each in places for name, value in each.variables.items()}
-    if places:
-        reason = f"{places[0].source}; {reason}"
+    if directories:
+        reason = f"VOLUME in the Dockerfile; {reason}"
     command = format_env_command(state.name, values)
     if state.has_unused_volume:
         reason = "its volume from an earlier deployment is unused until then"
     is_urgent = state.has_unsaved_data or bool(state.unsaved_files)
-    if is_urgent or state.has_unused_volume or (places and state.has_processes):
+    if is_urgent or state.has_unused_volume or (directories and state.has_processes):
         command += f" && swarmctl deploy --name {state.name}"
     if state.unsaved_files or not state.has_stack_file:
         yield SetupItem(subject, reason, command, values, is_urgent=is_urgent)

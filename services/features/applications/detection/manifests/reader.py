@@ -11,8 +11,8 @@ from swarmbus.features.applications.detection.manifests.fly_toml import FLY_TOML
 from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.manifests.render_variables import RENDER_YAML
 from swarmbus.features.applications.detection.manifests.render_yaml import read_render_yaml
-from swarmbus.features.applications.detection.needs.source_text import is_inside
 from swarmbus.features.applications.detection.needs.variable_names import classify_variable, is_variable_name
+from swarmbus.features.applications.detection.source_tree import is_inside
 from swarmbus.kit.errors import InvalidArgument
 
 _READERS: Final = {APP_JSON: read_app_json, RENDER_YAML: read_render_yaml, FLY_TOML: read_fly_toml}

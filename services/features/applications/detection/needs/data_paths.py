@@ -10,9 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.applications.detection.dockerfile import DOCKERFILE, read_image_layout
-from swarmbus.features.applications.detection.needs.model import DataPath
-from swarmbus.features.applications.detection.needs.source_text import read_source_text
-from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
+from swarmbus.features.applications.detection.source_tree import read_source_text
 
 _VOLUMES_MAX: Final = 8
 _ENTRIES_MAX: Final = 20_000
@@ -30,10 +28,10 @@ _CODE_SUFFIXES: Final = (
 )  # fmt: skip  # several items per line
 
 
-def list_image_volumes(directory: Path, *, is_image: bool) -> tuple[list[DataPath], list[str]]:
+def list_image_volumes(directory: Path, *, is_image: bool) -> tuple[list[str], list[str]]:
     """Return the places for the data of a Dockerfile's volumes, and warnings about those that can't be kept."""
     layout = read_image_layout(read_source_text(directory / DOCKERFILE))
-    paths, warnings, source = [], [], f"VOLUME in the {DOCKERFILE}"
+    paths, warnings = [], []
     for volume in layout.volumes[:_VOLUMES_MAX]:
         relative = posixpath.relpath(volume, layout.workdir)
         is_inside = not relative.startswith("..") and (layout.workdir != "/" or os.path.isdir(directory / relative))
@@ -49,18 +47,11 @@ def list_image_volumes(directory: Path, *, is_image: bool) -> tuple[list[DataPat
                 f"the {DOCKERFILE} declares a volume for {volume}, which has code or system files, so it isn't kept; "
                 "list the paths with data in the variable PERSISTENT_PATHS"
             )
-        elif is_image:
-            paths.append(DataPath(_format_directory(volume), source))
-        elif is_inside:
-            paths.append(DataPath(_format_directory(relative), source))
-        else:
-            # A native process doesn't get the image's variables.
-            pattern = re.compile(rf"(?:[\w+]+:/*)?{re.escape(volume)}(?:/[\w./-]{{0,200}})?")
-            variables = {
-                x: value for x, value in layout.env.items() if pattern.fullmatch(value) and is_printable_name(x)
-            }
-            variables.pop("HOME", None)
-            paths.append(DataPath(_format_directory(volume), source, variables))
+        elif is_inside and not is_image:
+            paths.append(_format_directory(relative))
+        # A native process doesn't get the image's variables, so it doesn't use a path that they select.
+        elif is_image or not any(volume in each for each in layout.env.values()):
+            paths.append(_format_directory(volume))
     return paths, warnings
 
 

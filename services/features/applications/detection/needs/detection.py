@@ -13,9 +13,9 @@ from swarmbus.features.applications.detection.needs.data_paths import list_image
 from swarmbus.features.applications.detection.needs.dependencies import read_dependencies
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableRole
-from swarmbus.features.applications.detection.needs.source_text import read_source_text
 from swarmbus.features.applications.detection.needs.variable_names import classify_variable, map_database_variables
 from swarmbus.features.applications.detection.node import read_node_package
+from swarmbus.features.applications.detection.source_tree import read_source_text
 from swarmbus.features.applications.detection.static_site import is_static_site
 from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
 

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed, VariableRole
-from swarmbus.features.applications.detection.needs.source_text import is_inside, read_source_text
 from swarmbus.features.applications.detection.needs.variable_names import (
     classify_variable,
     find_database_field,
     is_variable_name,
 )
+from swarmbus.features.applications.detection.source_tree import is_inside, read_source_text
 
 VARIABLES_MAX: Final = 200
 _DIRECTORIES: Final = ("", ".env", ".envs", "env", "docker", "config", "deploy")

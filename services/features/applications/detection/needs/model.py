@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import StrEnum
-from types import MappingProxyType
 from typing import NamedTuple
 
 from swarmbus.features.releases.interface.attachments import DatabaseKind, DatabaseNeed
@@ -45,16 +43,6 @@ class Migration(NamedTuple):
     is_automatic: bool = True
 
 
-class DataPath(NamedTuple):
-    """A place where an application stores data."""
-
-    path: str
-    """An entry for ``PERSISTENT_PATHS``."""
-    source: str
-    variables: Mapping[str, str] = MappingProxyType({})
-    """The variables that move the data there. Empty if the application already uses that place."""
-
-
 class AppNeeds(NamedTuple):
     databases: tuple[DatabaseNeed, ...] = ()
     variables: tuple[VariableNeed, ...] = ()
@@ -66,4 +54,5 @@ class AppNeeds(NamedTuple):
     """The declared volumes that can't be kept."""
     remote_kinds: tuple[DatabaseKind, ...] = ()
     """The kinds of databases that the code may find on another computer if it gets no address."""
-    data_paths: tuple[DataPath, ...] = ()
+    data_paths: tuple[str, ...] = ()
+    """The entries of ``PERSISTENT_PATHS`` for the volumes of its Dockerfile."""

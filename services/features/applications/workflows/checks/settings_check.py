@@ -20,8 +20,7 @@ from swarmbus.features.releases.interface.values import HintScope, SettingsRepor
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.port_responses import can_request
-from swarmbus.kit.model.states import LogStream, MountType
-from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, list_persistent_paths
+from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
@@ -83,14 +82,11 @@ async def _check(context: Context, target: SettingsTarget, scope: HintScope) -> 
 
 def build_probe_command(target: SettingsTarget) -> tuple[tuple[str, ...], bytes]:
     """Return the command that runs the probe, and its input."""
-    container = target.service.spec.task.container
-    mounted = (each.target for each in container.mounts if each.type is not MountType.TMPFS)
     request = {
         "task": target.task_id if target.service.spec.task.driver == "process" else None,
         "hosts": app_settings.list_hosts(target.addresses),
         "url": app_settings.format_site_url(target.addresses),
         "has_tls": any(each.scheme == "https" for each in target.addresses),
-        "volumes": [*mounted, *map(get_entry_path, list_persistent_paths(target.service.spec))],
     }
     return ("sh", "-c", _LAUNCHER, "sh", json.dumps(request)), files(programs).joinpath("django_probe.py").read_bytes()
 
