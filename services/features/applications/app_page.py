@@ -107,7 +107,8 @@ def _read_action(verb: str, body: JsonObjectReader) -> _Action:
             from swarmbus.features.applications.workflows.sharing import share_app  # noqa: PLC0415 - loads the leader's rules
 
             return _Action("Share with operators", (verb,), share_app)
-    raise BadRequest(f"unknown action {verb!r}")
+        case _:
+            raise BadRequest(f"unknown action {verb!r}")
 
 
 async def _add_domain(deployment: Deployment, app: str, host: str) -> None:

@@ -36,7 +36,7 @@ def without_previous_spec(service: Service) -> Service:
 
 
 def with_shared_stack(item: SharedT, stack: str) -> SharedT:
-    labels = item.spec.annotations.labels
+    labels: dict[str, str] = item.spec.annotations.labels
     stacks = ",".join(dict.fromkeys((*get_allowed_stack_patterns(labels), stack)))
     shared = replace(item.spec.annotations, labels={**labels, SHARED_LABEL: stacks})
     return replace(item, spec=replace(item.spec, annotations=shared))
