@@ -192,6 +192,10 @@ def test_build_output_that_links_outside_is_rejected(app: Path) -> None:
         build(app, 'ln -s "$PWD/source" link')
 
 
+def test_build_environment_is_unchanged_when_volume_is_added() -> None:
+    assert select_build_variables([], {"A": "1", "PERSISTENT_PATHS": "uploads"}, {}) == {"A": "1"}
+
+
 def test_build_environment_has_placeholders_instead_of_secret_values() -> None:
     env = {"A": "web", "B": "web", "DATABASE_URL": '{{secret "db"}}', "URL": 'x://{{secret "a"}}:{{secret "b"}}'}
     specs = [service_spec("web", command=("a",), env=env), service_spec("job", command=("a",), env={"A": "job"})]
