@@ -15,12 +15,13 @@ from swarmbus.features.releases.workflows.planning.plan import format_access
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages.deployments import CheckDeploymentReply
-from swarmbus.kit.model.objects import EngineDescription, Extension
+from swarmbus.kit.messages.deployments import CheckDeploymentReply, ExposedVolume
+from swarmbus.kit.model.objects import EngineDescription, Extension, HeldVolume, LocalVolume
 from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.persistent_paths import build_mount
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.applications.test_app_variables import deploy, with_client
@@ -175,3 +176,21 @@ def test_operators_volume_needs_confirmation_with_earlier_leader(server: Control
     server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
     with pytest.raises(FailedPrecondition, match="shop_data, which an operator"):
         deploy(PRIVILEGED, **OPTIONS)
+
+
+@pytest.mark.parametrize("is_earlier_leader", [False, True])
+@pytest.mark.parametrize("directory", ["", "/srv/media"])
+def test_unused_persistent_volume_needs_confirmation(
+    server: ControlServer, directory: str, is_earlier_leader: bool
+) -> None:
+    mount = build_mount("shop", directory)
+    text = f"services: {{web: {{image: web, volumes: ['/etc:/host', 'kept:{mount.target}']}}}}\n"
+    text += f"volumes: {{kept: {{name: {mount.source}}}}}"
+    server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
+    exposed = ExposedVolume(name=mount.source, service="shop_web", privilege="mounts /etc", is_known=False)
+    server.check_reply = CheckDeploymentReply(exposed_volumes=None if is_earlier_leader else (exposed,))
+    deploy(text, dry_run=True, **OPTIONS)  # The volume doesn't exist yet.
+    server.commit(create(LocalVolume(id="v", node_id=server.node, held=HeldVolume(name=mount.source))))
+    with pytest.raises(FailedPrecondition, match=f"{mount.source}, which an operator"):
+        deploy(text, **OPTIONS)
+    deploy(text, drop_settings=True, **OPTIONS)

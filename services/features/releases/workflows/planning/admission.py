@@ -37,6 +37,8 @@ from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.kit.model.validation.planned_writes import name_rejected_object
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
+from swarmbus.kit.model.workloads.persistent_paths import build_mount
+from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig, build_config_spec
@@ -71,7 +73,8 @@ async def admit_plan(
         operators = (each for each in await client.users.list() if each.role is UserRole.OPERATOR)
         if any(not each.stacks or matches_any_stack(plan.stack, each.stacks) for each in operators):
             exposed = (*(exposed or ()), *unchecked)
-    warnings = _check_exposed_volumes(exposed or (), is_confirmed=is_confirmed)
+    volumes = await _distrust_persistent_volumes(client, plan, exposed or ())
+    warnings = _check_exposed_volumes(volumes, is_confirmed=is_confirmed)
     return replace(plan, remarks=tuple(dict.fromkeys((*plan.remarks, *warnings))))
 
 
@@ -83,6 +86,22 @@ def _list_unchecked_volumes(plan: DeploymentPlan, checked: set[str]) -> Iterator
             for name in list_volume_sources(step.spec.task):
                 if not (step.old and name in before and HOST_ACCESS_ONLY.describe(step.old)):
                     yield ExposedVolume(name=name, service=step.name, privilege=privilege, is_known=name in before)
+
+
+async def _distrust_persistent_volumes(
+    client: Client, plan: DeploymentPlan, volumes: tuple[ExposedVolume, ...]
+) -> Iterable[ExposedVolume]:
+    """Treat each existing volume for persistent paths as one that an operator has mounted.
+
+    Their names are predictable, and version 0.4.0 didn't record which volumes operators used.
+    """
+    if not (unknown := {each.name for each in volumes if not each.is_known}):
+        return volumes
+    mounts = (each for step in plan.steps if step.spec for each in step.spec.task.container.mounts)
+    names = unknown & {build_mount(plan.stack, directory).source for each in mounts for directory in ("", each.target)}
+    if names:
+        names &= {each.name for each in await list_local_volumes(client)}
+    return [replace(each, is_known=True) if each.name in names else each for each in volumes]
 
 
 def _check_exposed_volumes(volumes: Iterable[ExposedVolume], *, is_confirmed: bool) -> list[str]:
