@@ -173,6 +173,11 @@ def test_failed_build_reports_output_and_is_not_cached(app: Path, failure: str) 
     assert not list((app.parent / "cache/builds").iterdir())
 
 
+def test_failed_build_shows_npm_error_instead_of_usage(app: Path) -> None:
+    with pytest.raises(FailedPrecondition, match=r"code 1:\n    npm error Missing$"):
+        build(app, "printf 'npm error %s\\n' Missing Usage: $(seq 50); exit 1")
+
+
 def test_interrupted_deployment_stops_build_command(app: Path) -> None:
     canceled = Event()
     canceled.set()

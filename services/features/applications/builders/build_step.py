@@ -312,6 +312,7 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
         output = log.read().decode(errors="replace").replace(f"{directory}/", "")
     if ignored := next((each for each in command.ignored_errors if each in output), ""):
         return ignored
+    output = re.sub(r"(?m)^(npm (?:error|ERR!)) Usage:(?:\n\1.*)*", "", output)  # It is longer than the tail.
     tail = "".join(f"\n    {line}" for line in output.rstrip().splitlines()[-OUTPUT_LINES_MAX:])
     error = FailedPrecondition(f"build command `{command.label or command.line}` {outcome}{':' if tail else ''}{tail}")
     for remedy in command.diagnose(output) if command.diagnose else ():
