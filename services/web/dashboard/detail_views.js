@@ -19,7 +19,9 @@ const { hasRole } = api;
 // -- Stacks
 
 function stackStatus({ services }) {
-  const total = pluralize(services.length, "service");
+  // The overview doesn't count system services either.
+  const count = services.filter((entry) => !entry.system).length || services.length,
+    total = pluralize(count, "service");
   const bad = services.filter((entry) => entry.standing === "bad"),
     failing = `${bad.map(shortName).join(", ")} ${bad.length === 1 ? "is" : "are"} failing`;
   if (bad.length) return ["bad", services.length > bad.length ? `${failing} (${total} total)` : failing];
@@ -30,7 +32,7 @@ function stackStatus({ services }) {
       others.standing,
       `${shortName(others)} ${others.standing === "warn" ? "needs attention" : "is in progress"} (${total} total)`,
     ];
-  return ["good", services.length === 1 ? "The service is healthy" : `All ${total} are healthy`];
+  return ["good", count === 1 ? "The service is healthy" : `All ${total} are healthy`];
 }
 
 const jobRow = (entry) =>
@@ -78,7 +80,7 @@ export const stack = {
   },
   parentPage: () => "",
   status: stackStatus,
-  actions: (item, state) => renderExtensions("stackActions", item, state),
+  actions: (item, state) => [renderExtensions("stackActions", item, state), renderExtensions("stackMenu", item)],
   views: (item) => mapStackTabs(({ label, isShown }) => (!isShown || isShown(item)) && label),
   get liveViews() {
     return mapStackTabs((tab) => tab.live);

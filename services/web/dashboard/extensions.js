@@ -12,6 +12,7 @@ const extensions = {
   // Functions that return elements or nothing, for `renderExtensions`.
   issueActions: [], // (issue)
   stackActions: [], // (stack, state)
+  stackMenu: [], // (stack), after its actions
   stackSections: [], // (stack, state), above its services
   volumeActions: [], // (volume)
   volumeSections: [], // (volume, state)

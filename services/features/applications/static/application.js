@@ -33,11 +33,15 @@ const queryApp = (name) =>
     });
   });
 
+const loadApp = ({ name, services }) => (hasRole("viewer") && services.some((each) => each.is_app) ? queryApp(name) : null);
+const mayChange = (app) => hasRole(app.admin_only ? "admin" : "operator");
+
 // -- Actions. Each opens a dialog, and `toBody` turns the values of its form into the request.
 
 function openAction(app, verb, [heading, label], content, toBody = (values) => values) {
   formDialog(heading, typeof content === "string" ? el("p", {}, content) : content, label, async (values) => {
     await request("POST", `${appPath(app.name)}/${verb}`, toBody(values));
+    location.hash = address("stack", app.name);
     refresh();
   });
 }
@@ -92,9 +96,9 @@ const inlineAction = (text, subject, run) =>
   button(`${text}…`, run, { class: "plain", "aria-label": `${text} ${subject}` });
 const line = (text, action) => el("div", { class: "app-line" }, el("span", {}, text), action);
 
-function appFacts(app, canChange, now) {
+function appFacts(app, now) {
   const { url, release, commit } = app;
-  const domain = (host) => line(host, canChange && inlineAction("Remove", host, () => removeDomain(app, host)));
+  const domain = (host) => line(host, mayChange(app) && inlineAction("Remove", host, () => removeDomain(app, host)));
   const size = (each) =>
     line(
       `${each.name}: ${each.is_asleep ? "asleep" : `${each.running} of ${each.desired} running`}`,
@@ -117,38 +121,35 @@ function appFacts(app, canChange, now) {
     ["Domains", app.domains.map(domain)],
     ["Processes", app.processes.filter((each) => !each.is_job).map(size)],
     ["Databases", app.databases],
-    ["Who can deploy", app.admin_only ? "Only admins" : "Admins and the stack's operators"],
+    ["Deployers", app.admin_only ? "Only admins" : "Admins and the stack's operators"],
   );
 }
 
-function appActions(app, canChange, { services }) {
-  const others = [...new Set(services.filter((each) => each.is_app && each.stack !== app.name).map((each) => each.stack))];
-  return el(
-    "div",
-    { class: "do", id: "app-actions" },
+function appActions(stack, { services }) {
+  const app = hasRole("operator") && loadApp(stack)?.app;
+  if (!app) return [];
+  const others = new Set(services.filter((each) => each.is_app && each.stack !== app.name).map((each) => each.stack));
+  return [
     button("Restart…", () => restart(app)),
-    canChange &&
+    mayChange(app) &&
       (app.url || app.maintenance) && [
         button("Add domain…", () => addDomain(app)),
         button(app.maintenance ? "End maintenance…" : "Maintenance…", () => toggleMaintenance(app)),
       ],
-    others.length > 0 && button("Promote…", () => promote(app, others)),
+    others.size > 0 && button("Promote…", () => promote(app, others)),
     app.admin_only && hasRole("admin") && button("Share…", () => share(app)),
-  );
+  ];
 }
 
-function appSection({ name, services }, state) {
-  const reply = hasRole("viewer") && services.some((each) => each.is_app) && queryApp(name);
-  if (!reply?.app) return reply?.loadError && el("p", { class: "none", role: "alert" }, reply.loadError);
-  const { app, operation } = reply,
-    canChange = hasRole(app.admin_only ? "admin" : "operator");
+function appSection(stack, { now }) {
+  const { app, operation, loadError } = loadApp(stack) ?? {};
+  if (!app) return loadError && el("p", { class: "none", role: "alert" }, loadError);
   return el(
     "section",
     { class: "application", id: "application", "aria-label": "Application" },
-    operation && !isDismissed(operation) && el("ul", {}, operationBox(operation, state.now)),
-    appFacts(app, canChange, state.now),
-    hasRole("operator") && appActions(app, canChange, state),
+    operation && !isDismissed(operation) && el("ul", {}, operationBox(operation, now)),
+    appFacts(app, now),
   );
 }
 
-extend({ stackSections: appSection });
+extend({ stackActions: appActions, stackSections: appSection });

@@ -144,7 +144,8 @@ function editActions({ name, services }) {
 
 extend({
   stackTab: { key: "releases", label: "Releases", isShown: () => api.hasRole("viewer"), live: releasesTab },
-  stackActions: (item, state) => [rollbackAction(item, state), ...editActions(item)],
+  stackActions: rollbackAction,
+  stackMenu: editActions,
   issueActions: rollbackLink,
   createForm: {
     key: "stack",
