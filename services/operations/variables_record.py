@@ -25,14 +25,15 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
-from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
     PERSISTENT_PATHS,
     VARIABLES_LABEL,
+    RecordEntries,
     VariableChanges,
     format_record_name,
+    has_trusted_approvals,
     parse_record_revision,
     with_app_variables,
 )
@@ -44,13 +45,8 @@ from swarmbus.spec.stack.file import StackFile
 WRITE_ATTEMPTS_MAX: Final = 10
 
 
-class AppVariables(Value, frozen=True, kw_only=True):
-    """The contents of a variables record."""
-
-    values: dict[str, str] = {}
-    """The variables, the settings, and the entries of each attachment request."""
-    unapproved: frozenset[str] = frozenset()
-    """The names of the variables that a user other than an admin may have set."""
+class AppVariables(RecordEntries, frozen=True, kw_only=True):
+    """The entries of a variables record, by their type."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -151,11 +147,14 @@ async def update_variables(
         records = await _list_records(client, app)
         old = _parse_newest_record(records)
         new = change(old)
+        if not is_admin:
+            own = (x for x, value in new.values.items() if x in old.unapproved or old.values.get(x) != value)
+            new = replace(new, unapproved=new.unapproved.union(own))
         if new == old:
             return old, new
         revision = 1 + (parse_record_revision(records[-1].spec.annotations) if records else 0)
         try:
-            created = await client.configs.create(_build_record(app, revision, new, is_admin=is_admin))
+            created = await _create_record(client, app, revision, new, is_admin=is_admin)
         except (AlreadyExists, Conflict):
             continue
         # Remove all but the newest record of the variables. That can include the record just created, if other clients
@@ -167,6 +166,13 @@ async def update_variables(
         if records and records[-1].id == created.id:
             return old, new
     raise Conflict(f"the variables of {app} were modified concurrently: try again")
+
+
+async def _create_record(client: Client, app: str, revision: int, variables: AppVariables, *, is_admin: bool) -> Config:
+    if not is_admin and variables.values.keys() - variables.unapproved:
+        with suppress(PermissionDenied):  # The leader decides whether the unchanged entries stay approved.
+            return await client.configs.create(_build_record(app, revision, variables, is_trusted=True))
+    return await client.configs.create(_build_record(app, revision, variables, is_trusted=is_admin))
 
 
 async def _list_records(client: Client, app: str) -> list[Config]:
@@ -189,19 +195,17 @@ def _parse_newest_record(records: Sequence[Config]) -> AppVariables:
         error = FailedPrecondition(f"config {record.name} does not contain valid variables: {reason}")
         error.add_note(f"remove it with `swarmctl config rm {record.name}`, and then set the variables again")
         raise error from None
-    # Trust the admin label only on the config's first version, because rotating a config replaces its data but keeps
-    # its labels.
-    is_from_admin = ADMIN_RECORD_LABEL in labels and record.number == 1
-    return variables if is_from_admin else replace(variables, unapproved=frozenset(variables.values))
+    is_trusted = has_trusted_approvals(record.spec.annotations, record.number)
+    return variables if is_trusted else replace(variables, unapproved=frozenset(variables.values))
 
 
-def _build_record(app: str, revision: int, variables: AppVariables, *, is_admin: bool) -> ConfigSpec:
+def _build_record(app: str, revision: int, variables: AppVariables, *, is_trusted: bool) -> ConfigSpec:
     labels = {
         STACK_LABEL: app,
         VARIABLES_LABEL: " ".join(sorted(variables.values)),
         # This label has an effect only if the application is deployed with a TTL, which may happen later.
         EXPIRY_LABEL: expiry_label_value(app),
-        **({ADMIN_RECORD_LABEL: "true"} if is_admin else {}),
+        **({ADMIN_RECORD_LABEL: "true"} if is_trusted else {}),
     }
     annotations = Annotations(name=format_record_name(app, revision), labels=labels)
     return ConfigSpec(annotations=annotations, data=msgspec.json.encode(variables, order="sorted"))

@@ -245,6 +245,29 @@ def test_operator_can_change_variables_unless_application_is_restricted_to_admin
     assert ADMIN_RECORD_LABEL in denial(create_config(forged), user=user)
 
 
+@pytest.mark.parametrize(
+    ("data", "is_allowed"),
+    [
+        (b'{"values": {"A": "1", "B": "2", "C": "3"}, "unapproved": ["B", "C"]}', True),
+        (b'{"values": {"A": "changed"}, "unapproved": ["A"]}', True),
+        (b'{"values": {"A": "changed"}}', False),
+        (b'{"values": {"A": "1", "B": "2"}}', False),
+        (b'{"values": {"A": "1", "C": "3"}}', False),
+        (b'{"values": {"A": "\xff"}}', False),
+    ],
+)
+def test_operator_can_keep_approvals_but_add_none(data: bytes, is_allowed: bool) -> None:
+    labels = {VARIABLES_LABEL: "A B", ADMIN_RECORD_LABEL: "true"}
+    old = b'{"values": {"A": "1", "B": "2"}, "unapproved": ["B"]}'
+    stored = Config(id="c1", spec=ConfigSpec(annotations=named("site_swarmbus.env.1", labels), data=old))
+    write = create_config(ConfigSpec(annotations=named("site_swarmbus.env.2", labels), data=data))
+    process = service("site_app", using(), {PROGRAM: "here"})
+    assert (not denial(write, stored, process, user=STACK_OPERATOR)) == is_allowed
+    admin_only = service("site_app", TaskSpec(driver="process"), {PROGRAM: "here"})
+    for objects in ((stored,), (process,), (replace(stored, number=2), process), (stored, admin_only)):
+        assert denial(write, *objects, user=STACK_OPERATOR)
+
+
 def test_config_set_suggests_env_set(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "set", "A=1"]) == 2
     assert "swarmctl env set APP" in capsys.readouterr().err

@@ -14,10 +14,11 @@ from swarmbus.features.releases.interface.rollout import DeploymentObserver
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.specs import Annotations, SecretSpec
-from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images.push import build_image_store_spec
+from swarmbus.operations.variables_record import fetch_variables, store_changes
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.shell.releases.test_rollback_permissions import with_label
 from tests.shell.releases.test_stack_rollback import deploy, roll_back
@@ -58,6 +59,21 @@ async def share(blog: Blog, **options: Any) -> bool:
 async def change_as_operator(blog: Blog) -> None:
     with acting_as("ana"):
         await blog.client.services.update("blog_web", lambda spec: with_label(spec, "by", "ana"))
+
+
+@pytest.mark.usefixtures("capable_nodes")
+def test_operator_change_keeps_admin_variables_in_builds(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await store_changes(blog.client, "blog", VariableChanges(values={"VITE_API": "1"}))
+        await deploy_app(blog)
+        await share(blog)
+        with acting_as("ana"):
+            await store_changes(blog.client, "blog", VariableChanges(values={"A": "1"}, unapproved=("A",)))
+            assert (await fetch_variables(blog.client, "blog")).unapproved == {"A"}
+            await store_changes(blog.client, "blog", VariableChanges(values={"BASH_ENV": "1"}))
+            assert "BASH_ENV" in (await fetch_variables(blog.client, "blog")).unapproved
+
+    run(test)
 
 
 @pytest.mark.usefixtures("capable_nodes")

@@ -32,6 +32,7 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
+from swarmbus.dispatcher.core.permissions.variable_approvals import approves_nothing_new
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
@@ -65,7 +66,7 @@ from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Rep
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_engine, get_volume_key
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
-from swarmbus.kit.model.workloads.app_variables import is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
@@ -409,6 +410,8 @@ class PermissionCheck:
         elif not is_removed and not _is_plain_network(new.spec):
             yield "a network with a custom driver, options, or addresses can affect the host network"
         labels = {} if old is None else old.spec.annotations.labels
+        if old is None and isinstance(new, Config) and approves_nothing_new(self._state, new):
+            labels = {ADMIN_RECORD_LABEL: "true"}
         yield get_label_denial_reason(LabeledObjectType(kind), new.spec.annotations, labels)
 
     def _judge_config(self, old: Config | None, new: Config) -> Iterator[str]:

@@ -24,7 +24,7 @@ PROGRAM: Final = "swarmbus.program"
 VARIABLES_LABEL: Final = "swarmbus.env"
 """The label that lists the names of the variables in a service or a record, separated by spaces."""
 ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
-"""The label of a record that an admin created. The gateway doesn't let other users set it."""
+"""The label of a record whose approved entries an admin has set. The leader checks that for other users."""
 GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
 RELEASE_COMMAND: Final = "RELEASE_COMMAND"
@@ -48,6 +48,20 @@ LISTEN_ON_ALL: Final = "LISTEN_ON_ALL_ADDRESSES"
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 RELEASE: Final = "release"
 """The name of the job that runs before the other processes of each version."""
+
+
+class RecordEntries(Value, frozen=True, kw_only=True):
+    """The contents of a variables record."""
+
+    values: dict[str, str] = {}
+    """The variables, the settings, and the entries of each attachment request."""
+    unapproved: frozenset[str] = frozenset()
+    """The names of the variables that a user other than an admin may have set."""
+
+
+def has_trusted_approvals(annotations: Annotations, version: int) -> bool:
+    """Only a config's first version counts, because a rotation replaces its data but keeps its labels."""
+    return ADMIN_RECORD_LABEL in annotations.labels and version == 1
 
 
 def is_app_process(spec: ServiceSpec) -> bool:
