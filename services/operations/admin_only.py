@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.messages.deployments import CheckDeploymentRequest, ExposedVolume
+from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.operations.context import Context
 
 
@@ -44,6 +48,29 @@ async def check_login_services(context: Context, stack: str, promoted: Iterable[
         error = FailedPrecondition(f"{name} cannot become the login service of an admin-only service: {reason}")
         error.add_note(f"rename it in the stack file, or run `swarmctl service rm {name}`, and deploy again")
         raise error
+
+
+async def list_volume_warnings(context: Context, spec: ServiceSpec, old: ServiceSpec | None = None) -> list[str]:
+    """Return a warning for each volume that an operator could have changed, and that an admin-only service gains."""
+    if not list_volume_sources(spec.task) or await context.get_role() is not UserRole.ADMIN:
+        return []
+    stack, name = (old or spec).annotations.labels.get(STACK_LABEL, ""), spec.annotations.name
+    request = CheckDeploymentRequest(stack=stack, services=(PlannedService(name=name, spec=spec),))
+    # The write reports its own errors. A leader of version 0.4.0 can't check an update of a service without a stack.
+    with suppress(SwarmError):
+        if (exposed := (await context.client.services.check_deployment(request)).exposed_volumes) is not None:
+            return [each.describe() for each in exposed]
+    guessed = [each.describe() for each in estimate_exposed_volumes(spec, old)]
+    return guessed if guessed and await describe_operator_access(context, stack) else []
+
+
+def estimate_exposed_volumes(spec: ServiceSpec, old: ServiceSpec | None) -> Iterator[ExposedVolume]:
+    """Yield the volumes that a service with host access gains, for a change that the leader hasn't checked."""
+    if privilege := HOST_ACCESS_ONLY.describe(spec):
+        before, service = list_volume_sources(old.task) if old else [], spec.annotations.name
+        for name in list_volume_sources(spec.task):
+            if not (old and name in before and HOST_ACCESS_ONLY.describe(old)):
+                yield ExposedVolume(name=name, service=service, privilege=privilege, is_known=name in before)
 
 
 async def describe_operator_access(context: Context, stack: str) -> str:

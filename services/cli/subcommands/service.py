@@ -52,6 +52,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
 async def _create_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode  # noqa: PLC0415 - slow to import
+    from swarmbus.operations.admin_only import list_volume_warnings  # noqa: PLC0415 - slow to import
     from swarmbus.operations.images.resolution import ALWAYS, resolve_image_digests  # noqa: PLC0415 - slow to import
     from swarmbus.operations.scaling import list_spec_notices  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.ignored import find_ignored_flags  # noqa: PLC0415 - slow to import
@@ -64,6 +65,7 @@ async def _create_service(context: Context, flags: argparse.Namespace) -> Comman
     context.output.print_warnings(find_ignored_flags(None, spec, flags, known))
     (spec,) = await resolve_image_digests(context, [spec], {}, parse_image_resolve_mode(flags, ALWAYS))
     notices = await list_spec_notices(context.client, spec)
+    context.output.print_warnings(await list_volume_warnings(context, spec))
     service = await context.client.services.create(spec)
     code = await waiting.report_change_and_wait(context, service, wait_options, notices=notices)
     return await _check_reachability(context, service, wait_options, code, has_new_ports=True)
@@ -91,6 +93,7 @@ def _add_update_arguments(parser: CommandParser) -> None:
 async def _update_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.cli.subcommands.image_resolution import build_image_updater  # noqa: PLC0415 - slow to import
+    from swarmbus.operations.admin_only import list_volume_warnings  # noqa: PLC0415 - slow to import
     from swarmbus.operations.scaling import list_spec_notices  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.ignored import find_flags_ignored_by_rollback, find_ignored_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.service import apply_update_flags  # noqa: PLC0415 - slow to import
@@ -111,6 +114,7 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
         context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
         with_its_image = await build_image_updater(context, before.spec, wanted, flags)
         notices = await list_spec_notices(context.client, wanted, before.spec)
+        context.output.print_warnings(await list_volume_warnings(context, wanted, before.spec))
         service = await services.update(
             flags.service, lambda spec: with_its_image(apply_update_flags(spec, flags, known))
         )

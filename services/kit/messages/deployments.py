@@ -54,6 +54,11 @@ class ExposedVolume(Value, frozen=True, kw_only=True):
     is_known: bool
     """Whether a service that an operator could change is known to have mounted it."""
 
+    def describe(self) -> str:
+        return (
+            f"{self.service} {self.privilege}, and would mount volume {self.name}, which an operator could have changed"
+        )
+
 
 class CheckDeploymentReply(Value, frozen=True, kw_only=True):
     exposed_volumes: tuple[ExposedVolume, ...] | None = None

@@ -18,11 +18,13 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.deployments import CheckDeploymentReply, ExposedVolume
 from swarmbus.kit.model.objects import EngineDescription, Extension, HeldVolume, LocalVolume
 from swarmbus.kit.model.security.users import KIND_SPEC
-from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.persistent_paths import build_mount
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.operations.admin_only import list_volume_warnings
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.applications.test_app_variables import deploy, with_client
 from tests.shell.applications.test_app_variables import server as server
@@ -167,6 +169,51 @@ def test_operators_volume_needs_confirmation_even_in_dry_run(tmp_path: Path, nam
             assert (await deploy_stack(manager.client, dry_run=True, **options)).changes
 
     run_async(scenario())
+
+
+@pytest.mark.parametrize("labels", [{}, {STACK_LABEL: "blog"}])
+def test_leader_names_operators_volume_for_single_service(tmp_path: Path, labels: dict[str, str]) -> None:
+    async def scenario() -> None:
+        async with run_manager(tmp_path) as manager:
+            client, context = manager.client, Context(manager.client, CallbackReporter(None))
+            await client.resources.create(build_account(OPERATOR).spec)
+            await client.secrets.create(SecretSpec(annotations=Annotations(name="backup-key"), data=b"x"))
+            text = "services: {db: {image: db, secrets: [backup-key]}}\nsecrets: {backup-key: {external: true}}"
+            await deploy_stack(client, content=text, name="model", **OPTIONS)
+            # Only the leader's rule covers a system secret.
+            container = replace(
+                (await client.services.get("model_db")).spec.task.container, mounts=(build_mount("blog", "/data"),)
+            )
+            new = ServiceSpec(
+                annotations=Annotations(name="blog_db", labels=labels),
+                task=TaskSpec(driver="docker", container=container),
+            )
+            old = replace(new, task=replace(new.task, container=replace(container, secrets=())))
+            await client.services.create(old)
+            assert await list_volume_warnings(context, old, old) == []
+            (warning,) = await list_volume_warnings(context, new, old)
+            assert f"volume {container.mounts[0].source}, which an operator" in warning
+            await client.services.update("blog_db", lambda _: new)
+            assert await list_volume_warnings(context, new, new) == []
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("is_earlier_leader", [False, True])
+def test_service_commands_warn_about_operators_volume(
+    server: ControlServer, capsys: pytest.CaptureFixture[str], is_earlier_leader: bool
+) -> None:
+    deploy(PLAIN, **OPTIONS)
+    server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
+    exposed = ExposedVolume(name="shop_data", service="shop_db", privilege="mounts /srv", is_known=True)
+    server.check_reply = CheckDeploymentReply(exposed_volumes=None if is_earlier_leader else (exposed,))
+    bind = "type=bind,src=/srv,dst=/srv"
+    for arguments in (
+        f"update -d --mount-add {bind} shop_db",
+        f"create -d --no-resolve-image --name copy --mount {bind} --mount src=shop_data,dst=/data db",
+    ):
+        assert main(["service", *arguments.split()]) == 0
+        assert "volume shop_data, which an operator" in capsys.readouterr().err
 
 
 def test_operators_volume_needs_confirmation_with_earlier_leader(server: ControlServer) -> None:

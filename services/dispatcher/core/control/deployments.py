@@ -114,7 +114,7 @@ class _Trial:
         state, old = self.state, self.state.find_service_by_name(planned.name)
         # Treat a service that belongs to another stack as missing, so that a deployment never changes it. The attempt
         # to create the service then fails, because the name is taken.
-        if old is None or old.spec.annotations.labels.get(STACK_LABEL) != stack:
+        if old is None or old.spec.annotations.labels.get(STACK_LABEL, "") != stack:
             if planned.spec is not None:
                 create, fresh_id = CreateServiceRequest(spec=planned.spec), ServiceId(f"planned-{state.version}")
                 self.commit(partial(create_service, state, create, fresh_id, self._now, self._raft), create)
