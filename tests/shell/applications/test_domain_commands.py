@@ -21,7 +21,11 @@ from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT, AcmeConfig
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.workloads.app_domains import with_domains
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.setting_entries import build_domain_changes
+from swarmbus.operations.variables_record import fetch_variables, store_changes
 from swarmbus.spec.stack.file import StackFile
+from tests.shell.applications.test_app_variables import with_client
 from tests.shell.applications.test_deploy_setup import STACK, Capture, deploy, read_stored, server
 from tests.support.components.user_requests import (
     CLUSTER,
@@ -91,6 +95,14 @@ def test_setup_updates_derived_address_unless_user_set_it(server: ControlServer)
     assert main(["env", "set", "--detach", "shop", "SITE_URL=http://mine.test"]) == 0
     assert deploy("--setup") == 0
     assert read_stored()["SITE_URL"] == "http://mine.test"
+
+
+def test_domain_rm_removes_stored_domain_when_not_deployed(server: ControlServer) -> None:
+    changes = VariableChanges(values=build_domain_changes({}, add=["a.test"]))
+    with_client(lambda client: store_changes(client, "shop", changes))
+    assert main(["app", "domain", "rm", "b.test", "-a", "shop"]) != 0
+    assert main(["app", "domain", "rm", "a.test", "-a", "shop"]) == 0
+    assert with_client(lambda client: fetch_variables(client, "shop")).values == {}
 
 
 def test_operator_gets_only_hosts_that_no_hidden_stack_serves() -> None:

@@ -161,5 +161,6 @@ def test_leader_ignores_sharing_in_operators_release(run: Any) -> None:
             )
         assert await blog.wait_for_outcome() is ReleaseState.SUCCEEDED
         assert blog.state.secrets[secret.id] == secret
+        assert (await blog.client.releases.list("blog"))[-1].origin == 0
 
     run(test)

@@ -69,6 +69,7 @@ from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.confinement import CONFINED
+from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
 from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_system_task
 from swarmbus.kit.state.state import StoreState, get_changed_object
@@ -463,6 +464,7 @@ def _is_scaled_or_restarted(old: ServiceSpec, new: ServiceSpec) -> bool:
 
     Metrics must never count as size, because their commands run with the privileges of the service's tasks.
     """
+    old, new = DECLARED_SIZE.write(old, None), DECLARED_SIZE.write(new, None)
     mode = old.mode if isinstance(old.mode, Replicated) and isinstance(new.mode, Replicated) else new.mode
     task = replace(new.task, force_update=old.task.force_update)
     return replace(new, mode=mode, autoscale=old.autoscale, task=task) == old

@@ -122,8 +122,8 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     # A lease is shared only by the tasks of one service.
     LEASE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     LEASE_SCOPE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
-    # An operator's native process is confined, so its read-only mounts are always enforced.
     MOVE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
+    # An operator's native process is confined, so its read-only mounts are always enforced.
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     RELOADED_SECRET_LABEL: ON_SERVICES,
     ROUTE_TO_LABEL: ON_SERVICES,

@@ -24,9 +24,11 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import PROXY_LABEL, is_in_maintenance, with_domains, without_domains
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, describe_routing_entry
 from swarmbus.operations.context import Context
-from swarmbus.operations.variables_record import AppVariables, fetch_variables
+from swarmbus.operations.stacks import list_app_processes
+from swarmbus.operations.variables_record import AppVariables, fetch_variables, store_changes
 
 
 async def fetch_site(context: Context, app: str) -> Service:
@@ -72,6 +74,17 @@ async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str])
         if host in declared:
             context.output.print_to_stderr(f"warning: {reason}")
     return await _change_domains(deployment, app, site, variables, remove=hosts)
+
+
+async def remove_unserved_domains(context: Context, app: str, hosts: Sequence[str]) -> bool:
+    """Remove domains if they are stored for an application without a site, and return whether they were."""
+    if find_site_service(await list_app_processes(context, app)):
+        return False
+    variables = await _fetch_for_change(context, app)
+    if is_stored := {*hosts} <= {*variables.settings.domains}:
+        changes = build_domain_changes(variables.values, remove=hosts)
+        await store_changes(context.client, app, VariableChanges(values=changes))
+    return is_stored
 
 
 async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:

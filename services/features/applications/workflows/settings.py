@@ -20,6 +20,7 @@ from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
+from swarmbus.kit.model.workloads.setting_entries import parse_settings
 from swarmbus.operations import variables_record
 from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
 from swarmbus.operations.context import Context
@@ -41,7 +42,8 @@ async def change_settings(
     old = await variables_record.fetch_variables(context.client, app)
     stored = VariableChanges(values=dict(changes), unapproved=tuple(unapproved if is_admin else changes))
     specs = await apply_record_changes(context, [each.spec for each in processes], old, stored)
-    plan = await plan_process_changes(context, app, processes, specs)
+    added = parse_settings({key: value for key, value in changes.items() if value is not None}).domains
+    plan = await plan_process_changes(context, app, processes, specs, chosen_domains=added)
     if not (plan.steps or (processes and any(old.values.get(key) != value for key, value in changes.items()))):
         await variables_record.store_changes(context.client, app, stored)
         return False

@@ -134,7 +134,7 @@ def start_release(
     if operator is not None:
         _check_may_supersede(state, plan, earlier)
     _check_active_limit(plan, earlier, operator)
-    plan = plan if operator is None else without_known_logins(state, plan)
+    plan = plan if operator is None else without_known_logins(state, replace(plan, sharing=None))
     (actor, account), number = split_actor(by), _get_next_number(earlier)
     release = Release(id=release_id, stack=plan.stack, number=number, by=actor, account=account, started_at=now)
     if earlier:  # Only a user's own new deployment gives that user's next rollback something to undo.

@@ -16,7 +16,7 @@ _PREFIX: Final = "@app:"
 MAINTENANCE_KEY: Final = f"{_PREFIX}maintenance"
 """The entry that exists, with an empty value, while the site is in maintenance mode."""
 _DERIVED: Final = f"{_PREFIX}derived:"
-_DOMAIN: Final = re.compile(rf"{_PREFIX}domain:(?P<position>[0-9]{{1,18}}):(?P<host>[^/\s]+)")
+_DOMAIN: Final = re.compile(rf"{_PREFIX}domain:(?P<position>[0-9]{{1,18}}):(?P<host>[a-z0-9*.-]+)")
 
 
 class AppSettings(Value, frozen=True, kw_only=True):

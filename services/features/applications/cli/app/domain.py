@@ -41,7 +41,11 @@ async def _run_domain(context: Context, flags: argparse.Namespace) -> CommandExi
     if is_list == bool(flags.hosts):
         reason = f"unexpected argument {flags.hosts[0]!r}" if is_list else "a host name is required"
         raise UsageError(reason, "use `swarmctl app domain add HOST`, and --app APP for another application")
-    hosts, app = list(map(parse_domain, flags.hosts)), await resolve_app(context, flags, is_read_only=is_list)
+    hosts, is_removal = list(map(parse_domain, flags.hosts)), flags.action in {"rm", "remove"}
+    if is_removal and flags.app and await domains.remove_unserved_domains(context, flags.app, hosts):
+        output.print_to_stderr(f"removed {', '.join(hosts)}")
+        return CommandExitCode.OK
+    app = await resolve_app(context, flags, is_read_only=is_list)
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
     if flags.action == "add":
         await domains.add_domains(deployment, app, hosts)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -22,7 +22,13 @@ from swarmbus.spec.stack.file import StackFile
 
 
 async def plan_process_changes(
-    context: Context, app: str, services: Sequence[Service], specs: Iterable[ServiceSpec], *, is_confirmed: bool = False
+    context: Context,
+    app: str,
+    services: Sequence[Service],
+    specs: Iterable[ServiceSpec],
+    *,
+    is_confirmed: bool = False,
+    chosen_domains: Collection[str] = (),
 ) -> DeploymentPlan:
     """Return the plan that gives each service its spec, or raise the error with which the cluster would reject it."""
     steps = tuple(
@@ -43,6 +49,7 @@ async def plan_process_changes(
         StackFile(name=app, services=()),
         None,
         is_confirmed=is_confirmed,
+        chosen_domains=chosen_domains,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import cast
 
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.access import with_access
+from swarmbus.features.releases.workflows.planning.domain_trust import check_new_domains
 from swarmbus.features.releases.workflows.planning.order import (
     move_steps_early,
 )
@@ -29,15 +30,14 @@ from swarmbus.kit.messages.deployments import (
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
 from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
-from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.kit.model.validation.planned_writes import name_rejected_object
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.workloads.persistent_paths import build_mount
+from swarmbus.operations.admin_only import estimate_exposed_volumes
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
@@ -45,12 +45,19 @@ from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig, build_confi
 
 
 async def admit_plan(
-    client: Client, plan: DeploymentPlan, file: StackFile, expiry: PlannedConfig | None, *, is_confirmed: bool = False
+    client: Client,
+    plan: DeploymentPlan,
+    file: StackFile,
+    expiry: PlannedConfig | None,
+    *,
+    is_confirmed: bool = False,
+    chosen_domains: Collection[str] = (),
 ) -> DeploymentPlan:
     """Return the plan in an order that exceeds no quota, or raise the error that would reject one of its writes.
 
     ``expiry`` is the write of the config that records when the stack expires, if the stack has a TTL. With
     ``is_confirmed``, an operator's volume in an admin-only service is only a warning. The result lists its access.
+    ``chosen_domains`` are those that this user adds, as opposed to stored ones.
     """
     plan = await with_access(client, plan, file)
     plan = await _fit_to_quotas(client, plan, file, creates_expiry=expiry is not None and expiry.action == "create")
@@ -67,6 +74,7 @@ async def admit_plan(
             f"x-backup would create or change {', '.join(backups)}: {user.name} is an operator; remove x-backup "
             "from the file, and ask an admin to run `swarmctl volume backup`"
         )
+    await check_new_domains(client, plan, chosen_domains, is_admin=user.role is UserRole.ADMIN)
     exposed = (await client.services.check_deployment(request)).exposed_volumes
     checked = set() if exposed is None else {each.name for each in request.services}
     if user.role is UserRole.ADMIN and (unchecked := tuple(_list_unchecked_volumes(plan, checked))):
@@ -81,11 +89,8 @@ async def admit_plan(
 def _list_unchecked_volumes(plan: DeploymentPlan, checked: set[str]) -> Iterator[ExposedVolume]:
     """Yield the volumes of the services that become admin-only, if the leader is too old or the plan too large."""
     for step in plan.steps:
-        if step.name not in checked and step.spec and (privilege := HOST_ACCESS_ONLY.describe(step.spec)):
-            before = list_volume_sources(step.old.task) if step.old else []
-            for name in list_volume_sources(step.spec.task):
-                if not (step.old and name in before and HOST_ACCESS_ONLY.describe(step.old)):
-                    yield ExposedVolume(name=name, service=step.name, privilege=privilege, is_known=name in before)
+        if step.name not in checked and step.spec:
+            yield from estimate_exposed_volumes(step.spec, step.old)
 
 
 async def _distrust_persistent_volumes(
@@ -106,10 +111,7 @@ async def _distrust_persistent_volumes(
 
 def _check_exposed_volumes(volumes: Iterable[ExposedVolume], *, is_confirmed: bool) -> list[str]:
     """Return a warning for each volume. Raises FailedPrecondition if one needs a confirmation."""
-    warnings = {
-        f"{x.service} {x.privilege}, and would mount volume {x.name}, which an operator could have changed": x.is_known
-        for x in volumes
-    }
+    warnings = {x.describe(): x.is_known for x in volumes}
     if any(warnings.values()) and not is_confirmed:
         error = errors.FailedPrecondition("; ".join(warnings))
         error.add_note("a file or a symbolic link on that volume could run code with the service's privileges")

@@ -5,6 +5,7 @@ Invariants:
 - The new specs are built from the current ones, so secrets, attachments, and confinement stay as they are.
 - Maintenance mode stays, because users turn it on to roll back, and off after a deployment.
 - An operator can put anything into a plan. Its values are restored as unapproved, and never for an admin-only process.
+  Its sizes are restored, except for a login service, which not every operator can scale.
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ from swarmbus.features.releases.workflows.deploying.process_changes import (
 )
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key, parse_request_key
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges
 from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
-from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, describe_routing_entry
+from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, describe_routing_entry, parse_settings
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
 from swarmbus.operations.variables_record import AppVariables, apply_changes, fetch_variables, invert_changes
@@ -37,7 +39,9 @@ from swarmbus.operations.variables_record import AppVariables, apply_changes, fe
 class _EarlierSettings:
     """The record and the processes' sizes before some partial releases, which are undone newest first."""
 
-    def __init__(self, variables: AppVariables, processes: Sequence[Service]) -> None:
+    def __init__(self, variables: AppVariables, processes: Sequence[Service], admin_only: AdminOnly) -> None:
+        self._is_protected = any(admin_only.describe(each.spec) for each in processes)
+        self._logins = {each.name for each in processes if ("service", each.name.lower()) in admin_only.trusted}
         self._current = self._variables = variables
         self._processes = processes
         self.specs = {each.name: each.spec for each in processes}
@@ -47,13 +51,15 @@ class _EarlierSettings:
         if previous is None or any(map(parse_request_key, previous.values)):
             return
         unapproved = previous.unapproved if is_trusted else tuple(previous.values)
-        self._variables = apply_changes(self._variables, VariableChanges(values=previous.values, unapproved=unapproved))
-        for step in plan.steps:
+        if is_trusted or not self._is_protected:
+            self._variables = apply_changes(self._variables, replace(previous, unapproved=unapproved))
+        for step in (each for each in plan.steps if is_trusted or each.name not in self._logins):
             if step.name in self.specs and step.old and step.spec and not is_same_size(step.old, step.spec):
-                spec = with_size_of(self.specs[step.name], step.old)
-                self.specs[step.name] = (
-                    spec if get_active_autoscale(spec) else replace(spec, autoscale=step.old.autoscale)
-                )
+                current, autoscale = self.specs[step.name], step.old.autoscale
+                if autoscale and not is_trusted:  # A target can name a service of another stack.
+                    autoscale = replace(autoscale, targets=current.autoscale.targets if current.autoscale else ())
+                spec = with_size_of(current, replace(step.old, autoscale=autoscale))
+                self.specs[step.name] = spec if get_active_autoscale(spec) else replace(spec, autoscale=autoscale)
 
     def list_entries(self) -> list[str]:
         """Return the keys of the record to restore. Paths whose data is already on a volume stay persistent."""
@@ -87,12 +93,11 @@ async def roll_back_settings(
         return None
     is_admin, stored = await context.get_role() is UserRole.ADMIN, await fetch_variables(context.client, app)
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
-    is_protected = any(admin_only.describe(each.spec) for each in processes)
-    earlier, undone = _EarlierSettings(stored, processes), []
+    earlier, undone = _EarlierSettings(stored, processes, admin_only), []
     for each in candidates:
         reply = await context.client.releases.get(app, each.number)
         undone.append(each.number)
-        if reply.plan is not None and not (reply.untrusted_author and is_protected):
+        if reply.plan is not None:
             earlier.undo(reply.plan, is_trusted=not reply.untrusted_author)
         if not to and (earlier.describe() or (each is history[-1] and each.state is not ReleaseState.SUCCEEDED)):
             break
@@ -103,7 +108,10 @@ async def roll_back_settings(
         return None
     changes = earlier.build_changes(is_admin=is_admin)
     specs = await apply_record_changes(context, list(earlier.specs.values()), stored, changes)
-    plan = await plan_process_changes(context, app, processes, specs)
+    approved = parse_settings(
+        {key: "" for key, value in changes.values.items() if value is not None and key not in changes.unapproved}
+    )
+    plan = await plan_process_changes(context, app, processes, specs, chosen_domains=approved.domains)
     action = f"rolling back to release {to}" if to else f"undoing release {undone[-1]}"
     context.output.print_to_stderr(f"{app}: {action}, which reverts {earlier.describe()}; the code is unchanged")
     if not is_dry_run:
