@@ -115,7 +115,8 @@ def test_admins_rollback_restores_operators_domain_only_when_free(run: Any) -> N
             await blog.roll_back()
         await add_domains(command(blog), "blog", ["a.example.org"])
         with acting_as("ana"):
-            await set_mode(blog, "a")  # An operator's write makes every entry unapproved.
+            entries = (await fetch_variables(blog.client, "blog")).values
+            await store_changes(blog.client, "blog", VariableChanges(values={**entries}, unapproved=tuple(entries)))
         await deploy(blog, build_site("v2"))
         assert blog.spec("web").annotations.labels[DOMAINS_LABEL] == "b.example.net a.example.org"
 
