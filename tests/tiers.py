@@ -58,6 +58,7 @@ CI_PATHS = (
     "process/agent/test_agent_disk.py",
     "process/agent/test_leases.py",
     "process/applications/test_sqlite_applications.py",
+    "process/applications/test_written_files.py::test_next_task_",
     "process/cli/test_first_run.py",
     "process/cluster/test_leaving.py",
     "process/databases/",

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
+import posixpath
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Final
 
+import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.persistent_paths import Links, get_entry_path, get_links, is_covered
 from swarmbus.kit.model.workloads.written_files import WrittenFiles, WrittenPath
 
 SQLITE_HEADER: Final = b"SQLite format 3\0"
@@ -17,16 +24,21 @@ JOURNAL_SUFFIXES: Final = ("-wal", "-journal", ".wal", "-shm")
 COPIES_MAX: Final = 50
 """The number of tasks of one service whose files are retained."""
 DEPENDENCIES: Final = frozenset({".next", ".venv", "dist-packages", "node_modules", "site-packages", "venv"})
+_INHERITED_BYTES_MAX: Final = 256 << 20
+"""A larger path without a database isn't copied at each restart."""
 _PAGE_BYTES_MIN: Final = 512
 _CACHE: Final = re.compile(
     r"__pycache__|staticfiles|configstore|nextjs-nodejs|\.(npm|nuxt|pki|pm2|svelte-kit|turbo|vite|yarn|coverage)"
-    r"|\.\w+_history|([\w.]*[._-])?cache(\.db|\.sqlite3?)?(-wal|-journal)?|.*(\.(pid|pyc|tsbuildinfo)|-shm)"
+    r"|celerybeat-schedule.*|\.\w+_history|([\w.]*[._-])?cache(\.db|\.sqlite3?)?(-wal|-journal)?|.*(\.(pid|pyc|tsbuildinfo)|-shm)"
 )
 _CODE: Final = re.compile(
     r".*\.(py|[cm]?[jt]sx?|go|rb|php|jar|class|dll|so|sh|sql|html?|s?css|map|vue|svelte|ejs|pug|hbs|njk|j2)|package\.json"
 )
 _BUILD_OUTPUT: Final = re.compile(r"(^|/)(dist|build|out|\.output)/")
 _DATA_DIRECTORY: Final = re.compile(r"(^|[/._-])(data|dbs?|files|instance|media|storage|uploads?)/$")
+_SCRATCH: Final = re.compile(r"(^|/)(\.?te?mp/|logs?/|nohup\.out$)|\.(lock|tmp|log([.-][\d_-]+)?(\.gz)?)$")
+_NEVER_SCRATCH: Final = re.compile(r"(^|/)(\d+\.log$|(files|media|uploads?)/|te?mp/(data|dbs?|storage)/)")
+"""LevelDB has its newest rows in a numbered log, and an upload can have any name."""
 _DOCUMENT: Final = re.compile(r"\..*|.*\.(json|ya?ml|toml|ini|cfg|conf|log)")
 _PLACEHOLDER: Final = re.compile(r"\.(git)?keep|\.gitignore|README(\.\w+)?")
 _SIGNATURES: Final = (
@@ -88,12 +100,16 @@ class DirectorySummary(Struct):
         self.has_code |= is_code(name) or name in DEPENDENCIES or (is_executable and "." not in name)
         self.has_shipped_files |= not _PLACEHOLDER.fullmatch(name)
 
-    def add_written(self, name: str, content_bytes: int, *, has_database: bool) -> None:
+    def add_written(self, name: str, content_bytes: int, *, has_database: bool, is_generated: bool) -> None:
         if is_code(name) and _BUILD_OUTPUT.search(self.prefix) and not _DATA_DIRECTORY.search(self.prefix):
             self.add_shipped(name)  # The start command compiles the application.
             return
+        path = self.prefix + name
+        if not has_database and (is_generated or _SCRATCH.search(path)) and not _NEVER_SCRATCH.search(path):
+            self.paths.append(WrittenPath(path=path, is_scratch=True))
+            return
         self.has_own_data |= self.prefix.startswith("/") or not (has_database or _DOCUMENT.fullmatch(name))
-        self.paths.append(WrittenPath(path=self.prefix + name, has_database=has_database, content_bytes=content_bytes))
+        self.paths.append(WrittenPath(path=path, has_database=has_database, content_bytes=content_bytes))
 
     def add_directory(self, child: DirectorySummary, *, is_changed: bool, is_one_database: bool) -> None:
         """Add a subdirectory as one path, unless a volume in its place would hide files that deployments update."""
@@ -108,7 +124,16 @@ class DirectorySummary(Struct):
         has_database = is_one_database or any(each.has_database for each in child.paths)
         size = sum(each.content_bytes for each in child.paths)
         path = child.prefix.removesuffix("/")
-        self.paths.append(WrittenPath(path=path, is_file=False, has_database=has_database, content_bytes=size))
+        is_scratch = bool(child.paths) and not has_database and all(each.is_scratch for each in child.paths)
+        self.paths.append(
+            WrittenPath(
+                path=path,
+                is_file=False,
+                has_database=has_database,
+                content_bytes=size or int(has_database),
+                is_scratch=is_scratch,
+            )
+        )
 
 
 class Owner(Value, frozen=True, kw_only=True):
@@ -127,6 +152,28 @@ class RetainedRecord(Value, frozen=True, kw_only=True):
     lifetime_s: float = 0.0
     moves: tuple[str, ...] = ()
     """The IDs of the finished moves."""
+    lineage: str = ""
+    """The result of ``compute_lineage``."""
+
+
+def compute_lineage(task: Task, spec: TaskSpec, *, has_host_access: bool) -> str:
+    """Return a value that the tasks of one slot share while their code and access stay the same."""
+    own = spec.container
+    access = (has_host_access, own.user, own.mounts, own.secrets, own.configs, spec.networks)
+    identity = (task.service_id, task.slot, spec.driver, own.image, get_links(spec), access)
+    return hashlib.sha256(msgspec.json.encode(identity, order="sorted")).hexdigest()
+
+
+def select_inherited(records: Collection[RetainedRecord], lineage: str, links: Links) -> WrittenFiles | None:
+    """Return what a task starts with: the database of its slot's last task, and the files that its rows may refer to."""
+    own = (x for x in records if x.lineage == lineage and x.files.database_bytes and x.files.expires_at)
+    last = max(own, key=lambda each: each.files.retained_at, default=None)
+    if last is None or last.moves or last.files.problem:
+        return None
+    # The task's command deletes whatever is in the place of a link. A "?" may stand for an invalid byte.
+    linked = [posixpath.normpath(f"{links.directory}/{get_entry_path(each)}") for each in links.entries]
+    paths = (x for x in last.files.missing_paths if x.has_database or x.content_bytes <= _INHERITED_BYTES_MAX)
+    return replace(last.files, paths=tuple(x for x in paths if "?" not in x.path and not is_covered(x.path, linked)))
 
 
 def may_receive(receiver: RetainedRecord, source: RetainedRecord) -> bool:
@@ -138,9 +185,9 @@ def may_receive(receiver: RetainedRecord, source: RetainedRecord) -> bool:
     return is_same or (has_access and source.owner.secrets <= receiver.owner.secrets)
 
 
-def rank(files: WrittenFiles) -> tuple[int, float]:
-    """Return the sort key that puts the files with the most content first, and of those the oldest."""
-    return -files.content_bytes, files.retained_at
+def rank(files: WrittenFiles) -> tuple[int, int, float]:
+    """Return the sort key that puts the largest database first, then the most content, and then the oldest files."""
+    return -files.database_bytes, -files.content_bytes, files.retained_at
 
 
 def select_excess(records: Collection[RetainedRecord], bytes_max: int) -> Iterator[RetainedRecord]:

@@ -77,6 +77,7 @@ __all__ = [
     "SupportsCleanup",
     "SupportsExec",
     "SupportsFileExport",
+    "SupportsFileImport",
     "SupportsFirewall",
     "SupportsForeignMounts",
     "SupportsHealth",
@@ -489,6 +490,12 @@ class OwnFiles:
     """The directories that a volume must not replace, whichever files they have."""
     is_copy: bool = False
     """Whether the files were exported, so that only their modification times are the task's."""
+
+
+@runtime_checkable
+class SupportsFileImport(Protocol):
+    async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
+        """Copy paths of a directory to a prepared task, as if it wrote them. Return False if it can't take them."""
 
 
 @runtime_checkable

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
+import posixpath
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from swarmbus.agent.drivers.api import OwnFiles
+from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.persistent_paths import LINKED_VOLUME
+from swarmbus.kit.runtime.files import sync_file_system
 
 DEPTH_MAX: Final = 64
 _FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_CHUNK_BYTES: Final = 1 << 20
 _RESERVED_BYTES: Final = 64 << 20
 """A copy leaves this much free, because Raft exits if the disk is full."""
 _SYSTEM_DIRECTORIES = frozenset(
@@ -90,11 +94,14 @@ def create_file(directory: int, name: str, size_bytes: int, mode: int, owner: Us
         raise
 
 
-def copy_tree(source: int, name: str, target: int, owner: UserAndGroup | None = None, depth: int = 0) -> int:
+def copy_tree(
+    source: int, name: str, target: int, owner: UserAndGroup | None = None, depth: int = 0, written_at: float = 0.0
+) -> int:
     """Add a file, link, or directory to ``target``, except for the files that it has. Return the added bytes.
 
     Files are hard links if possible, so no process may use the source anymore. ``owner`` is only for a source that
-    this function has created, because it changes the owner of both links.
+    this function has created, because it changes the owner of both links. With ``written_at``, files are always copies,
+    and get that time.
     """
     if (status := find_status(source, name)) is None:
         return 0
@@ -104,7 +111,9 @@ def copy_tree(source: int, name: str, target: int, owner: UserAndGroup | None = 
             raise OSError(errno.ELOOP, f"directories are nested more than {DEPTH_MAX} deep")
         with open_directory(source, name) as old, open_directory(target, name, creates=True, owner=user) as new:
             os.fchmod(new, status.st_mode & 0o777 | 0o700)
-            return status.st_blksize + sum(copy_tree(old, each, new, owner, depth + 1) for each in os.listdir(old))
+            return status.st_blksize + sum(
+                copy_tree(old, each, new, owner, depth + 1, written_at) for each in os.listdir(old)
+            )
     if find_status(target, name) is not None:
         return 0
     if stat.S_ISLNK(status.st_mode):
@@ -113,20 +122,52 @@ def copy_tree(source: int, name: str, target: int, owner: UserAndGroup | None = 
             os.symlink(link, name, dir_fd=target)
     elif stat.S_ISREG(status.st_mode):
         with open_file(source, name) as file:
-            _copy_file(file, name, target, owner)
+            _copy_file(file, name, target, owner, written_at)
     return max(status.st_blksize, status.st_blocks * 512)
 
 
-def _copy_file(file: BinaryIO, name: str, target: int, owner: UserAndGroup | None) -> None:
+def _copy_file(file: BinaryIO, name: str, target: int, owner: UserAndGroup | None, written_at: float) -> None:
     status = os.fstat(file.fileno())
     # A task's file with several links may be shared with the application cache.
-    if (owner or status.st_nlink == 1) and not status.st_mode & (stat.S_ISUID | stat.S_ISGID):
+    if not written_at and (owner or status.st_nlink == 1) and not status.st_mode & (stat.S_ISUID | stat.S_ISGID):
         with suppress(OSError):
             if owner:
                 set_owner(file.fileno(), owner)
             os.link(f"/proc/self/fd/{file.fileno()}", name, dst_dir_fd=target, follow_symlinks=True)
             return
-    with create_file(target, name, status.st_size, status.st_mode, owner or (status.st_uid, status.st_gid)) as copy:
-        shutil.copyfileobj(file, copy)
-        copy.flush()
-        os.utime(copy.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
+    size = min(status.st_size, status.st_blocks * 512)
+    with create_file(target, name, size, status.st_mode, owner or (status.st_uid, status.st_gid)) as copy:
+        for offset, chunk in read_chunks(file):
+            copy.seek(offset)
+            copy.write(chunk)
+        copy.truncate(status.st_size)
+        os.utime(copy.fileno(), (status.st_atime, written_at or status.st_mtime))
+
+
+def read_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
+    """Yield a file's data with its offsets. A sparse file can have terabytes of holes, which are skipped."""
+    descriptor, offset = file.fileno(), 0
+    while True:
+        try:
+            offset = os.lseek(descriptor, offset, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        size = min(_CHUNK_BYTES, os.lseek(descriptor, offset, os.SEEK_HOLE) - offset)
+        yield offset, os.pread(descriptor, size, offset)
+        offset += size
+
+
+def copy_to_task(source: Path, paths: Iterable[str], files: OwnFiles) -> None:
+    """Replace paths of a task that hasn't started with copies, which count as files that it wrote."""
+    status = Path(files.directory).stat()
+    owner = None if files.prefix else (status.st_uid, status.st_gid)
+    for parent, name in map(posixpath.split, paths):
+        with (
+            open_directory(source, parent) as old,
+            open_directory(files.directory, parent, creates=True, owner=owner) as new,
+        ):
+            remove_tree(f"/proc/self/fd/{new}/{name}")
+            copy_tree(old, name, new, owner, written_at=files.since + 0.001)
+    sync_file_system(Path(files.directory))

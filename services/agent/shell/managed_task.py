@@ -56,6 +56,8 @@ class ManagedTask(Struct, eq=False):
     is_searched: bool = False
     """Whether the searches for ``written`` have started."""
     written: WrittenFiles | None = None
+    inherited: WrittenFiles | None = None
+    """The retained files of which the task got a copy before its start."""
     is_retained: bool = False
     """Whether the task has exited, and the node has the files that it wrote."""
     may_write: bool = False

@@ -29,6 +29,12 @@ while True:
     print("committed", db.execute("insert into rows values (1)").lastrowid, flush=True)
     time.sleep(0.05)  # sleep: the interval between writes
 """
+CONTAINER_STACK = (
+    f"services:\n  web: {{image: '{IMAGE}', user: worker, working_dir: /data, stop_signal: SIGKILL,\n"
+    "    deploy: {labels: {swarmbus.program: here}}}\n"
+)
+ROW = '{"row":1}\n'
+CREATE_DATABASE = f"echo '{ROW.strip()}' > a.db"
 
 
 def create_app(directory: Path, procfile: str) -> Path:
@@ -59,6 +65,31 @@ def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
         assert "warning" not in app.swarmctl(*DEPLOY).stderr
 
 
+def test_next_task_starts_with_database_and_uploads_are_restored(tmp_path: Path) -> None:
+    (directory := tmp_path / "shop").mkdir()
+    (directory / "stack.yaml").write_text(
+        "services:\n  web: {x-driver: process, build: ., command: sleep 1000, stop_signal: SIGKILL,\n"
+        "    deploy: {update_config: {order: start-first, monitor: 1s}, restart_policy: {delay: 0s}}}\n"
+    )
+    with BridgedHosts(1) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        node = swarm.node("n1")
+        node.remote_api, node.wrapper = f"{hosts.address(0)}:4242", hosts.wrapper(0)
+        app = App(node.start(), directory)
+
+        def run(script: str) -> str:
+            return app.swarmctl("exec", "shop_web", "sh", "-ec", script).stdout
+
+        app.swarmctl(*DEPLOY)
+        run("mkdir uploads; echo logo > uploads/logo; echo line > app.log")
+        run_restore(app, app.swarmctl("env", "set", "--stable=0s", "shop", "A=1").stderr)
+        assert run(f"cat uploads/logo; {CREATE_DATABASE}") == "logo\n"
+        app.swarmctl("service", "update", "--force", "shop_web")
+        app.swarmctl("service", "scale", "shop_web=0")
+        app.swarmctl("service", "scale", "shop_web=1")
+        assert run("cat a.db; echo >> a.db") == ROW
+        assert "warning" not in app.swarmctl("env", "set", "--stable=0s", "shop", "A=2").stderr
+
+
 def test_first_setup_keeps_new_files_and_node_retains_later_ones(tmp_path: Path) -> None:
     procfile = "release: echo migrated > schema.json\nworker: echo started >> .key; exec sleep 1000\n"
     with BridgedHosts(1) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
@@ -84,10 +115,7 @@ def test_first_setup_keeps_new_files_and_node_retains_later_ones(tmp_path: Path)
 @pytest.mark.skipif(bool(missing()), reason=missing())
 def test_container_files_are_kept_and_moved(tmp_path: Path) -> None:
     (directory := tmp_path / "shop").mkdir()
-    (directory / "stack.yaml").write_text(
-        f"services:\n  web: {{image: '{IMAGE}', user: worker, working_dir: /data, stop_signal: SIGKILL,\n"
-        "    deploy: {labels: {swarmbus.program: here}}}\n"
-    )
+    (directory / "stack.yaml").write_text(CONTAINER_STACK)
     with docker_engine() as engine, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
         app = App(swarm.start("n1", "--engine-addr", f"unix://{engine.socket}"), directory)
 
@@ -101,3 +129,21 @@ def test_container_files_are_kept_and_moved(tmp_path: Path) -> None:
         run("busybox mkdir db; echo rows > db/CURRENT; echo > db/MANIFEST-1")
         app.swarmctl("env", "set", "--stable=1s", "shop", "A=2")
         assert run("cat db/CURRENT uploads/a/logo; echo > db/LOCK") == "rows\nlogo\n"
+
+
+@pytest.mark.docker
+@pytest.mark.skipif(bool(missing()), reason=missing())
+def test_database_next_to_code_of_container_survives_restarts_and_moves_by_remedy(tmp_path: Path) -> None:
+    (directory := tmp_path / "shop").mkdir()
+    (directory / "stack.yaml").write_text(CONTAINER_STACK)
+    with docker_engine() as engine, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        app = App(swarm.start("n1", "--engine-addr", f"unix://{engine.socket}"), directory)
+        app.swarmctl(*DEPLOY, "--resolve-image=never")
+        app.swarmctl("exec", "shop_web", "sh", "-ec", CREATE_DATABASE)
+        for order in ("start-first", "stop-first"):
+            app.swarmctl("service", "update", "--force", f"--update-order={order}", "--update-monitor=1s", "shop_web")
+        (remedy,) = re.findall(r"`swarmctl (.*) && swarmctl deploy`", app.swarmctl("app", "restart", code=1).stderr)
+        app.swarmctl(*shlex.split(remedy))
+        app.swarmctl(*DEPLOY, "--resolve-image=never")
+        script = "cd /restored-files; cat a.db; echo >> a.db; echo > a.db-journal"
+        assert app.swarmctl("exec", "shop_web", "sh", "-ec", script).stdout == ROW

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
+from swarmbus.dispatcher.core.health.task_reports import find_unsaved_database_issues
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.applications.workflows.data import file_moves, written_files
@@ -23,7 +24,7 @@ from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
-from swarmbus.kit.model.workloads.written_files import read_move
+from swarmbus.kit.model.workloads.written_files import WrittenFiles, read_move
 from swarmbus.operations.confinement import with_confinement
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
@@ -111,6 +112,27 @@ def test_unmovable_database_stops_release_until_user_discards_it(
     assert main(["stack", "plan", "-c", "stack.yaml", "--for-dashboard", "shop"]) == 1
     assert deploy(STACK.replace("web:1", "web:2"), "--drop-settings") == 0
     assert main(["env", "set", "--detach", "shop", "DISABLE_DATABASE_COPY=1"]) == 0
+
+
+def test_remedy_moves_database_next_to_code(
+    started: AsyncMock, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
+    assert REPLACEMENTS["deploy"]() == 1
+    assert "`swarmctl env set shop PERSISTENT_PATHS=/restored-files && swarmctl deploy`" in capsys.readouterr().err
+    assert main(["env", "set", "--detach", "shop", "PERSISTENT_PATHS=/restored-files"]) == REPLACEMENTS["deploy"]() == 0
+    assert read_move(started.call_args.args[1].spec.task).paths["/app/a.db"] == "/restored-files/a.db"
+
+
+@pytest.mark.usefixtures("started")
+def test_empty_persistent_paths_removes_issue_of_other_files() -> None:
+    service, context = with_client(lambda client: client.services.get("shop_web")), Mock()
+    files = WrittenFiles(id="t1", stack="shop", service_name="shop_web", paths=(UPLOADS,))
+    context.task_reports.databases = Mock(list_results=lambda _: [], list_files=lambda _: [("n1", files)])
+    context.view.configs.values = lambda: with_client(lambda client: client.configs.list())
+    assert list(find_unsaved_database_issues(context, service))
+    assert main(["env", "set", "--detach", "shop", "PERSISTENT_PATHS="]) == 0
+    assert not list(find_unsaved_database_issues(context, service))
 
 
 def test_admin_only_process_gets_no_files_of_operator(

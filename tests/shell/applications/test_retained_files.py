@@ -15,6 +15,7 @@ from swarmbus.agent.core import written_files as rules
 from swarmbus.agent.core.written_files import Owner, RetainedRecord, may_receive
 from swarmbus.agent.drivers.api import OwnFiles
 from swarmbus.agent.drivers.docker.file_export import select_exports
+from swarmbus.agent.drivers.file_trees import copy_to_task
 from swarmbus.agent.shell.written_files.search import FileSearch
 from swarmbus.agent.shell.written_files.store import (
     EXCESS_RETAINED_S,
@@ -23,7 +24,14 @@ from swarmbus.agent.shell.written_files.store import (
     Destination,
     RetainedFileStore,
 )
-from swarmbus.kit.model.workloads.written_files import FileMove, WrittenFiles, describe_losses, format_paths
+from swarmbus.kit.model.workloads.persistent_paths import Links
+from swarmbus.kit.model.workloads.written_files import (
+    FileMove,
+    WrittenFiles,
+    describe_losses,
+    format_paths,
+    suggest_restore,
+)
 
 RECORD = RetainedRecord(
     files=WrittenFiles(id="", stack="shop", service_name="shop_web", retained_at=1, expires_at=1 + RETAINED_S)
@@ -79,6 +87,52 @@ def test_search_names_data_without_code_or_caches(tmp_path: Path, shipped: str, 
     for name in shipped.split():
         os.utime(write(tmp_path, name) / name, (1, 1))
     assert format_paths(search(write(tmp_path, written)).paths) == expected
+
+
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        ("app.log app.log.1 logs/out tmp/a celerybeat-schedule.db run.lock", ""),
+        ("static/admin/js/admin/RelatedObjectLookups.js static/img/a.png", ""),
+        ("uploads/a.log tmp/storage/a db/000003.log", "db/, tmp/, uploads/"),
+    ],
+)
+def test_logs_and_temporary_files_are_not_reported(tmp_path: Path, written: str, expected: str) -> None:
+    paths = search(write(tmp_path, written)).paths
+    assert format_paths(WrittenFiles(id="", paths=paths).missing_paths) == expected
+    assert format_paths(each for each in paths if not each.is_scratch) == expected
+
+
+def test_database_outranks_larger_files_and_its_hint_forces_nothing(tmp_path: Path) -> None:
+    create_database(write(tmp_path / "used", "") / "tmp", 1)
+    used = replace(RECORD.files, id="used", paths=search(tmp_path / "used").paths)
+    paths = search(write(create_database(tmp_path / "empty", 0), "report.csv", "x" * 9999)).paths
+    empty = replace(RECORD.files, id="empty", paths=paths)
+    assert min(empty, used, key=rules.rank) == used
+    assert str(suggest_restore([empty])) == "`swarmctl app files restore -a shop`"
+
+
+def test_holes_of_sparse_file_are_neither_read_nor_copied(store: RetainedFileStore, tmp_path: Path) -> None:
+    os.truncate(write(tmp_path / "t1", "a") / "a", 1 << 40)
+    os.link(tmp_path / "t1/a", tmp_path / "link")
+    keep(store, tmp_path / "t1")
+    move(store, "t1", write(tmp_path / "volume", "a", "y"), "a")
+    with (tmp_path / "volume/a").open("rb") as file:
+        assert (file.read(2), file.seek(0, os.SEEK_END)) == (b"x\0", 1 << 40)
+
+
+def test_inherited_database_replaces_shipped_one_and_counts_as_written(
+    store: RetainedFileStore, tmp_path: Path
+) -> None:
+    keep(store, create_database(tmp_path / "t1", 1))
+    assert rules.select_inherited(store.records.values(), "other", Links()) is None
+    files = rules.select_inherited(store.records.values(), RECORD.lineage, Links())
+    assert files is not None
+    own = OwnFiles(directory=str(task := write(tmp_path / "t2", "a.db a.db-wal")), since=task.stat().st_mtime + 9)
+    copy_to_task(store.locate("t1"), ["a.db-wal", "a.db"], own)
+    assert (FileSearch(own).paths, os.listdir(task)) == (files.paths, ["a.db"])
+    store.release(store.records["t1"], ["a.db"])
+    assert rules.select_inherited(store.records.values(), RECORD.lineage, Links()) is None
 
 
 def test_search_finds_new_file_with_old_time(tmp_path: Path) -> None:

@@ -504,6 +504,10 @@ class DockerEngineClient:
 
         await self._call_in_thread_pool(send_request)
 
+    async def write_archive(self, name: str, create: Callable[[], Iterator[bytes]]) -> None:
+        """Extract a tar stream in a container's root directory. ``create`` is called in a thread."""
+        await self._call_in_thread_pool(lambda client: client.put_archive(name, "/", create()))
+
     # -- processes in containers --
 
     async def create_exec(self, name: str, config: Json) -> str:

@@ -1,17 +1,19 @@
-"""Copies the files that a stopped container wrote, which only the engine can still read."""
+"""Copies the files that a stopped container wrote, which only the engine can still read, and passes them to a new one."""
 
 from __future__ import annotations
 
+import io
 import os
 import posixpath
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import IO
 
 from swarmbus.agent.core.written_files import is_cache, is_code
 from swarmbus.agent.drivers.api import Failed, OwnFiles
-from swarmbus.agent.drivers.file_trees import create_file, open_directory
+from swarmbus.agent.drivers.file_trees import create_file, find_status, open_directory
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
 
 
@@ -61,3 +63,27 @@ def extract_archive(files: OwnFiles, changed: Collection[str], path: str, stream
                         os.utime(name, (at, at), dir_fd=directory, follow_symlinks=False)
     except (OSError, tarfile.TarError) as error:
         raise Failed(f"cannot copy {path!a} from the container: {error}") from error
+
+
+def create_archive(directory: Path, paths: Collection[str], written_at: float) -> Iterator[bytes]:
+    """Yield a tar stream of the paths that exist in a directory of the agent."""
+    import tarfile  # noqa: PLC0415 - only nodes that run deployed applications need it
+
+    queue = []
+    for parent, name in map(posixpath.split, paths):
+        with open_directory(directory, parent) as opened:  # This rejects a link among the parents.
+            if find_status(opened, name):
+                queue.append(directory / parent.lstrip("/") / name)
+    with tarfile.open(fileobj=io.BytesIO(), mode="w") as headers:
+        while queue:
+            path = queue.pop()
+            member = headers.gettarinfo(path, str(path.relative_to(directory)))
+            member.mtime = int(written_at)
+            yield member.tobuf()
+            if member.isdir():
+                queue += path.iterdir()
+            elif member.isfile():
+                with path.open("rb") as file:
+                    while chunk := file.read(1 << 20):
+                        yield chunk + bytes(-len(chunk) % tarfile.BLOCKSIZE)
+    yield bytes(2 * tarfile.BLOCKSIZE)

@@ -300,6 +300,7 @@ class InspectedContainer(msgspec.Struct, frozen=True):
     config: ContainerConfig = msgspec.field(name="Config")
     network: NetworkSettings = msgspec.field(name="NetworkSettings")
     host_config: ContainerHostConfig = msgspec.field(default=ContainerHostConfig(), name="HostConfig")
+    created: str = msgspec.field(default="", name="Created")
 
     @property
     def started(self) -> bool:

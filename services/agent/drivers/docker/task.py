@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import posixpath
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import ExitStack, suppress
@@ -20,7 +21,7 @@ from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers import api
 from swarmbus.agent.drivers.docker.devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker.exec import DockerAttachSession, DockerExecSession
-from swarmbus.agent.drivers.docker.file_export import extract_archive, select_exports
+from swarmbus.agent.drivers.docker.file_export import create_archive, extract_archive, select_exports
 from swarmbus.agent.drivers.docker.images import ImagePuller
 from swarmbus.agent.drivers.docker.log_limit import create_with_log_limit
 from swarmbus.agent.drivers.docker.log_stream import LogReader
@@ -456,11 +457,20 @@ class DockerController:
         shipped |= {parent for parent in map(posixpath.dirname, exports) if not changes.get(parent)}
         return replace(files, code_directories=files.code_directories | shipped, is_copy=True)
 
+    async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
+        container = await self._find_container()
+        # Only root has kept the files' owners, and the engine rejects an archive for a read-only container.
+        if container is None or container.started or os.geteuid() != 0 or self._bundle.container.read_only:
+            return False
+        written_at = parse_engine_timestamp(container.created) + 1
+        await self._engine.write_archive(container.id, partial(create_archive, directory, paths, written_at))
+        return True
+
     def _describe_own_files(self, container: InspectedContainer, directory: str) -> api.OwnFiles:
         payloads = {get_container_path(each) for each in self._bundle.payloads}
         return api.OwnFiles(
             directory=directory,
-            since=parse_engine_timestamp(container.state.started_at),
+            since=parse_engine_timestamp(container.created),
             prefix="/",
             skipped=list_skipped_paths(self._bundle.container) | payloads,
             code_directories=frozenset({container.config.working_dir or "/"}),

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 from signal import SIGKILL
@@ -25,6 +25,7 @@ from swarmbus.agent.core.driver_results import exit_from_code
 from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.ports import PortNeed, find_port_placeholders, has_port_placeholders
 from swarmbus.agent.drivers import api, task_files
+from swarmbus.agent.drivers.file_trees import copy_to_task
 from swarmbus.agent.drivers.isolation.confinement import (
     confine_exec_command,
     rename_secret_variables,
@@ -300,6 +301,12 @@ class ProcessController:
     async def locate_own_files(self) -> api.OwnFiles | None:
         since = (self._directory / "prepared.json").stat().st_mtime  # It is written after the application's files.
         return api.OwnFiles(directory=str(self._directory / "work"), since=since)
+
+    async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
+        if self._may_exist_in_taskd() or (files := await self.locate_own_files()) is None:
+            return False
+        await await_completion(asyncio.get_running_loop().run_in_executor(None, copy_to_task, directory, paths, files))
+        return True
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         prepared = read_prepared_record(self._directory) or PreparedTaskRecord()

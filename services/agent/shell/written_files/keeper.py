@@ -5,6 +5,8 @@ Invariants:
 - A task's files are retained before its driver removes them, or else a record reports the loss.
 - Files move only after their task has exited, while no other task of the application uses the volume, and before the
   task that requests the move starts. If the move fails, that task doesn't start.
+- A task that restarts its slot on this node with the same code and access starts with the previous task's database, or
+  not at all. The retained copy stays until that task has started.
 """
 
 from __future__ import annotations
@@ -22,10 +24,18 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from swarmbus.agent.core.task import REMOVE_ATTEMPTS_MAX
-from swarmbus.agent.core.written_files import Owner, RetainedRecord, may_receive, rank
+from swarmbus.agent.core.written_files import (
+    Owner,
+    RetainedRecord,
+    compute_lineage,
+    may_receive,
+    rank,
+    select_inherited,
+)
 from swarmbus.agent.drivers import api
 from swarmbus.agent.shell.driver_calls import Blocked
 from swarmbus.agent.shell.managed_task import ManagedTask
+from swarmbus.agent.shell.written_files.merge import list_with_journals
 from swarmbus.agent.shell.written_files.search import FileSearch
 from swarmbus.agent.shell.written_files.store import RETAINED_S, Destination, RetainedFileStore
 from swarmbus.kit.errors import SwarmError
@@ -35,16 +45,24 @@ from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.persistent_paths import (
     LINKED_VOLUME,
     PATH_PATTERN,
     build_mount,
     find_app_directory,
+    get_links,
     is_covered,
 )
-from swarmbus.kit.model.workloads.written_files import PATHS_MAX, FileMove, WrittenFiles, WrittenPath, read_move
+from swarmbus.kit.model.workloads.written_files import (
+    DISABLE_COPY,
+    PATHS_MAX,
+    FileMove,
+    WrittenFiles,
+    WrittenPath,
+    read_move,
+)
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import wait_at_most
@@ -57,6 +75,7 @@ DELAY_MAX_S: Final = 60.0
 SEARCH_SHARE: Final = 0.005
 """Those searches take at most this fraction of the time."""
 EXPIRY_INTERVAL_S: Final = 3600.0
+_DATABASE_IN_USE: Final = "waiting for the slot's other task, which has the database, to stop"
 _PATH_LENGTH_MAX: Final = 300
 _HEARTBEAT_PATHS_MAX: Final = 400
 
@@ -84,6 +103,7 @@ def describe_task(task: Task, spec: SpecVersion, retained_at: float = 0.0) -> Re
         files=files,
         owner=Owner(service_id=task.service_id, secrets=secrets),
         lifetime_s=max(0.0, retained_at - task.meta.created_at),
+        lineage=compute_lineage(task, spec.task, has_host_access=files.has_host_access),
     )
 
 
@@ -98,7 +118,11 @@ async def keep_files(
         elif not isinstance(controller, api.SupportsOwnFiles) or not (files := await controller.locate_own_files()):
             return None
         search = await _search(files, spec)
-        if whole or search.problem or any(each.is_file or each.content_bytes for each in search.paths):
+        if (
+            whole
+            or search.problem
+            or any(each.is_file or each.is_scratch or each.content_bytes for each in search.paths)
+        ):
             # A cleanup may have deleted the task's code since the first search, whose paths therefore stay.
             found = record.files.paths or search.paths
             paths = tuple(map(_sanitize_path, found))
@@ -163,6 +187,11 @@ class FileKeeper:
             self._exits.pop(task_id).set()
 
     async def _watch(self, entry: ManagedTask) -> None:
+        if entry.inherited is not None:
+            async with self._store_lock:
+                if record := self.store.records.get(entry.inherited.id):
+                    with suppress(OSError):
+                        await _run_to_end(partial(self.store.release, record, [x.path for x in entry.inherited.paths]))
         delay_s = FIRST_DELAY_S
         while (exited := self._exits.get(entry.task.id)) is not None:
             await wait_at_most(delay_s, exited)
@@ -285,6 +314,8 @@ class FileKeeper:
             return
         move, stack = read_move(entry.spec.task), entry.spec.annotations.labels.get(STACK_LABEL, "")
         entry.may_write = False
+        if not self._list_sources(entry, move):
+            await self._inherit(entry)
         if self._moving_stack == stack or self._list_sources(entry, move):
             async with self._store_lock:
                 self._moving_stack = stack
@@ -295,6 +326,46 @@ class FileKeeper:
                 finally:
                     self._moving_stack = None
         entry.may_write = True
+
+    async def _inherit(self, entry: ManagedTask) -> None:
+        """Copy the database of the slot's previous task to a new task. Raises Temporary."""
+        controller: object = entry.controller
+        is_disabled = f"{DISABLE_COPY}=1" in entry.spec.task.container.env
+        if is_disabled or entry.task.desired_state is not TaskState.RUNNING or entry.inherited is not None:
+            return
+        if not isinstance(controller, api.SupportsFileImport):
+            return
+        lineage = describe_task(entry.task, entry.spec).lineage
+        for other in filter(_is_watched, self._list_peers(entry, lineage)):
+            await self.search(other)
+            has_database = other.written is not None and other.written.database_bytes > 0
+            if has_database and _takes_precedence(other, entry):
+                raise Blocked(_DATABASE_IN_USE)
+            if has_database or other.machine.status.state.terminal:
+                await self._stop([other])
+                if (problem := await self._try_to_keep(other)) and has_database:
+                    raise api.Temporary(f"cannot keep the previous task's database: {problem}")
+        links = get_links(entry.spec.task)
+        if select_inherited(self.store.records.values(), lineage, links) is None:
+            return
+        async with self._store_lock:
+            peers = (x for x in self._list_peers(entry, lineage) if not x.machine.status.state.terminal)
+            if any(x.inherited and (x.written is None or x.written.database_bytes) for x in peers):
+                raise Blocked(_DATABASE_IN_USE)
+            if files := select_inherited(self.store.records.values(), lineage, links):
+                names = (posixpath.split(each.path) for each in files.paths)
+                paths = [posixpath.join(parent, each) for parent, name in names for each in list_with_journals(name)]
+                try:
+                    if await controller.import_files(self.store.locate(files.id), paths):
+                        entry.inherited = files
+                except (OSError, SwarmError) as error:
+                    raise api.Temporary(f"cannot copy the previous task's database: {error}") from error
+
+    def _list_peers(self, entry: ManagedTask, lineage: str) -> list[ManagedTask]:
+        """Return the other tasks of a lineage whose files the node doesn't have yet."""
+        own = (x for x in self._tasks.entries.values() if x.task.service_id == entry.task.service_id)
+        others = (x for x in own if x.task.slot == entry.task.slot and x is not entry and not x.is_retained)
+        return [each for each in others if describe_task(each.task, each.spec).lineage == lineage]
 
     def _list_sources(self, entry: ManagedTask, move: FileMove) -> list[str]:
         def find_record(source: str) -> RetainedRecord | None:
@@ -322,7 +393,7 @@ class FileKeeper:
 
     async def _stop(self, writers: Collection[ManagedTask]) -> None:
         for each in (each for each in writers if not each.machine.status.state.terminal):
-            self._tasks.restart(each, "files are moving to the application's volume")
+            self._tasks.restart(each, "the application's files are moving")
         try:
             async with asyncio.timeout(DELAY_MAX_S):
                 for each in writers:
@@ -350,6 +421,12 @@ def _awaits(entry: ManagedTask, source: RetainedRecord) -> bool:
     move = read_move(entry.spec.task)
     is_open = source.files.id in move.sources and move.id not in source.moves
     return is_open and may_receive(describe_task(entry.task, entry.spec), source)
+
+
+def _takes_precedence(other: ManagedTask, entry: ManagedTask) -> bool:
+    """Return whether a task must not stop for a new one. During an update, the leader may restart the old version."""
+    is_newer = (other.spec.version, other.task.meta.created_at) > (entry.spec.version, entry.task.meta.created_at)
+    return is_newer and not other.machine.status.state.terminal
 
 
 def _shares_volume(other: ManagedTask, entry: ManagedTask) -> bool:

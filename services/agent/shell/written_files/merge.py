@@ -17,7 +17,15 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmbus.agent.core.written_files import JOURNAL_SUFFIXES, is_database_directory, is_journal
-from swarmbus.agent.drivers.file_trees import DEPTH_MAX, UserAndGroup, copy_tree, find_status, open_directory, open_file
+from swarmbus.agent.drivers.file_trees import (
+    DEPTH_MAX,
+    UserAndGroup,
+    copy_tree,
+    find_status,
+    open_directory,
+    open_file,
+    read_chunks,
+)
 from swarmbus.agent.shell.written_files.search import measure_file
 
 REPLACED: Final = ".replaced"
@@ -88,8 +96,10 @@ def _describe(directory: int, names: Iterable[str], depth: int = 0) -> Iterator[
             with open_directory(directory, name) as child:
                 yield from _describe(child, os.listdir(child), depth + 1)
         elif stat.S_ISREG(status.st_mode):
+            digest = hashlib.sha256()
             with open_file(directory, name) as file:
-                digest = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
-            yield name, digest, 0 if is_journal(name, present) else measure_file(directory, name)[1]
+                for offset, chunk in read_chunks(file):
+                    digest.update(offset.to_bytes(8) + chunk)
+            yield name, digest.hexdigest(), 0 if is_journal(name, present) else measure_file(directory, name)[1]
         else:
             yield name, "", 0

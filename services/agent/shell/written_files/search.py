@@ -15,6 +15,7 @@ from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.kit.model.workloads.written_files import WrittenPath
 
 ENTRIES_MAX: Final = 500_000
+_COLLECTION_S: Final = 30.0
 _HEAD_BYTES: Final = 32
 _MEASURED_BYTES: Final = 8 << 20
 
@@ -39,12 +40,17 @@ class FileSearch:
         self._files = files
         self._entries_left = ENTRIES_MAX
         self.sqlite_files: list[str] = []
+        self._collected: dict[str, float] = {}
+        """For each directory that Django's ``collectstatic`` has filled in this task, when it had finished."""
         self.problem = ""
         with open_directory(files.directory) as top:
             self._shares_root_files = not files.prefix and os.fstat(top).st_uid != 0
             found = self._search(top, files.prefix, set(os.listdir(top))).paths
         self.paths: tuple[WrittenPath, ...] = tuple(
-            sorted(found, key=lambda each: (not each.has_database, each.is_file, -each.content_bytes, each.path))
+            sorted(
+                found,
+                key=lambda each: (not each.has_database, each.is_scratch, each.is_file, -each.content_bytes, each.path),
+            )
         )
 
     def _search(self, directory: int, prefix: str, names: Collection[str]) -> rules.DirectorySummary:
@@ -52,6 +58,10 @@ class FileSearch:
         has_code = any(is_covered(each, [prefix]) for each in (*files.skipped, *files.code_directories))
         summary = rules.DirectorySummary(prefix, has_code)
         has_new_names = not files.is_copy and os.fstat(directory).st_mtime > files.since
+        if "admin" in names and not has_code:
+            with suppress(OSError), open_directory(directory, "admin/js/admin") as scripts:
+                if (written_at := os.lstat("RelatedObjectLookups.js", dir_fd=scripts).st_mtime) > files.since:
+                    self._collected[prefix] = written_at + _COLLECTION_S
         for name in sorted(names):
             self._entries_left -= 1
             if self._entries_left < 0 or prefix.count("/") >= DEPTH_MAX:
@@ -86,7 +96,10 @@ class FileSearch:
                 summary.add_shipped(name, is_executable=bool(status.st_mode & stat.S_IXUSR))
                 return
             head, size = measure_file(directory, name)
-            summary.add_written(name, size, has_database=rules.is_database(name, head))
+            is_generated = any(
+                summary.prefix.startswith(x) and status.st_mtime < at for x, at in self._collected.items()
+            )
+            summary.add_written(name, size, has_database=rules.is_database(name, head), is_generated=is_generated)
             if head.startswith(rules.SQLITE_HEADER):
                 self.sqlite_files.append(summary.prefix + name)
 

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.agent.core.written_files import COPIES_MAX, RetainedRecord, rank, select_excess
+from swarmbus.agent.core.written_files import COPIES_MAX, RetainedRecord, select_excess
 from swarmbus.agent.drivers.file_trees import copy_tree, find_status, open_directory, set_owner
 from swarmbus.agent.shell.written_files.merge import REPLACED, VolumeMerge, list_with_journals
 from swarmbus.agent.taskd.files import remove_tree
@@ -91,8 +91,8 @@ class RetainedFileStore:
 
     def move(self, source: str, move: FileMove, places: Mapping[str, Destination], receiver: RetainedRecord) -> None:
         """Merge a record's files into volumes. The versions that they replace get a record like ``receiver``."""
-        record, top = self.records[source], self._directory / source / "files"
-        replaced = replace(receiver, files=replace(receiver.files, id=f"replaced-{secrets.token_hex(5)}"))
+        record, top = self.records[source], self.locate(source)
+        replaced = replace(receiver, lineage="", files=replace(receiver.files, id=f"replaced-{secrets.token_hex(5)}"))
         moved = []
         for path, place in places.items():
             merge = _merge_path(top, path, place, replaced.files.id, is_preferred=source in move.preferred)
@@ -100,11 +100,19 @@ class RetainedFileStore:
                 moved.append(path)
             if merge is not None and merge.replaced_bytes:
                 replaced = self._keep_replaced(replaced, path, place, merge.replaced_bytes)
+        self.release(replace(record, moves=(*record.moves, move.id)), moved, places)
+
+    def locate(self, source: str) -> Path:
+        return self._directory / source / "files"
+
+    def release(self, record: RetainedRecord, moved: Collection[str], handled: Collection[str] = ()) -> None:
+        """Delete the paths that a volume or a task now has. Those in ``handled`` have another version there."""
+        top = self.locate(record.files.id)
         left = tuple(each for each in record.files.paths if not is_covered(each.path, moved))
-        superseded = (x.path for x in left if is_covered(x.path, (*places, *record.files.superseded)))
+        superseded = (x.path for x in left if is_covered(x.path, (*handled, *record.files.superseded)))
         files = replace(record.files, paths=left, superseded=tuple(superseded))
-        size = record.disk_bytes if left else 0
-        self.save(replace(record, files=files, disk_bytes=size, moves=(*record.moves, move.id)))
+        size = max(1, record.disk_bytes - record.files.content_bytes + files.content_bytes) if left else 0
+        self.save(replace(record, files=files, disk_bytes=size))
         for parent, name in map(posixpath.split, moved):
             with suppress(OSError), open_directory(top, parent) as directory:
                 for each in list_with_journals(name):
@@ -127,7 +135,8 @@ class RetainedFileStore:
     def enforce_limits(self, now: float, needed: Collection[str]) -> None:
         """Delete the files that have expired or exceed the limit, except for those that a move needs."""
         lost = Counter[str]()
-        for record in sorted(self.records.values(), key=lambda each: rank(each.files)):
+        # A task in the history needs its record, or else a restarted agent would keep its outdated files again.
+        for record in sorted(self.records.values(), key=lambda each: -each.files.retained_at):
             files = record.files
             lost[files.service_name] += not record.disk_bytes
             is_surplus = not record.disk_bytes and lost[files.service_name] > COPIES_MAX

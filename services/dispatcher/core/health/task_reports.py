@@ -10,7 +10,10 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
+
+import msgspec
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.health_part import HealthPart
@@ -18,13 +21,14 @@ from swarmbus.dispatcher.core.health.remedies import format_logs_command, sugges
 from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult, has_status_command
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_age
 from swarmbus.kit.model.workloads import written_files as files
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
+from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, parse_record_revision
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX, get_status_command
 
@@ -61,7 +65,7 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
         return
     results = list(context.task_reports.databases.list_results(service))
     own = [x for _, x in context.task_reports.databases.list_files(service) if x.service_name == service.name]
-    if f"{PERSISTENT_PATHS}=" in service.spec.task.container.env:
+    if any(each.missing_paths for each in own) and _has_declined_volume(context, own[0].stack):
         own = [each for each in own if any(path.has_database for path in each.paths)]
     written = [path for each in own if not each.retained_at for path in each.missing_paths]
     issue = partial(build_service_issue, "service", service, WARN)
@@ -89,6 +93,15 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
         )
     if losses := files.describe_losses(each for each in own if each.retained_at):
         yield issue(losses[0], "lost-files", remedy=suggest("see ", swarmctl("app files ls -a", own[0].stack)))
+
+
+def _has_declined_volume(context: IssueContext, app: str) -> bool:
+    """Return whether ``PERSISTENT_PATHS`` is empty. Only the variables record has it, and no task does."""
+    own = (x.spec for x in context.view.configs.values() if x.spec.annotations.labels.get(STACK_LABEL) == app)
+    records = {revision: each.data for each in own if (revision := parse_record_revision(each.annotations))}
+    with suppress(msgspec.MsgspecError, ValueError):
+        return msgspec.json.decode(records[max(records)], type=VariableChanges).values.get(PERSISTENT_PATHS) == ""
+    return False
 
 
 def find_memory_kill_issues(context: IssueContext, service: Service) -> Iterator[Issue]:

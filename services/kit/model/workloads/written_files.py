@@ -26,6 +26,7 @@ from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
 
 MOVE_LABEL: Final = "swarmbus.moves-files"
 """A container label with a ``FileMove`` as JSON."""
+DISABLE_COPY: Final = "DISABLE_DATABASE_COPY"
 PATHS_MAX: Final = 32
 """The number of a task's paths that are reported. The node keeps all of them."""
 _LISTED_MAX: Final = 6
@@ -40,6 +41,8 @@ class WrittenPath(Value, frozen=True, kw_only=True):
     has_database: bool = False
     content_bytes: int = 0
     """The size without the padding of small databases, which would make an empty one as large as one with rows."""
+    is_scratch: bool = False
+    """Whether it has only logs or temporary files. The node keeps those, but they don't count as content."""
 
 
 class WrittenFiles(Value, frozen=True, kw_only=True):
@@ -63,6 +66,10 @@ class WrittenFiles(Value, frozen=True, kw_only=True):
     @property
     def content_bytes(self) -> int:
         return sum(each.content_bytes for each in self.paths)
+
+    @property
+    def database_bytes(self) -> int:
+        return sum(each.content_bytes for each in self.paths if each.has_database)
 
     @property
     def is_restorable(self) -> bool:
@@ -110,6 +117,11 @@ def find_entry(task: TaskSpec, written: WrittenPath) -> str:
     return "" if relative.startswith("../") else format_entry(relative, is_file=written.is_file)
 
 
+def get_restored_directory(path: str) -> str:
+    """Return the persistent path for a file whose own path can't be on a volume."""
+    return "/restored-files" if path.startswith("/") else "restored-files"
+
+
 def format_paths(paths: Iterable[WrittenPath]) -> str:
     ordered = sorted(paths, key=lambda each: (not each.has_database, each.path))
     names = list(dict.fromkeys(sanitize_status_text(each.path) + ("" if each.is_file else "/") for each in ordered))
@@ -121,7 +133,7 @@ def suggest_volume(spec: ServiceSpec, paths: Iterable[WrittenPath]) -> Remedy:
     """Return the advice that keeps a service's files. It ends with a command."""
     entries, advice = [find_entry(spec.task, each) for each in paths], ""
     if not all(entries):
-        entries = ["data" if spec.task.driver == "process" else "/data", *filter(None, entries)]
+        entries = [get_restored_directory("" if spec.task.driver == "process" else "/"), *filter(None, entries)]
         advice = f"configure the application to store its files in the directory {entries[0]}, and then "
     stack = spec.annotations.labels.get(STACK_LABEL, "")
     return suggest(f"{advice}run ", host_script(format_set_command(stack, (*list_persistent_paths(spec), *entries))))
@@ -136,7 +148,7 @@ def describe_retained(retained: Sequence[WrittenFiles]) -> str:
 
 def describe_losses(found: Iterable[WrittenFiles]) -> list[str]:
     by_problem: dict[tuple[str, str], list[WrittenPath]] = {}
-    for each in (each for each in found if each.problem):
+    for each in (each for each in found if each.problem and (each.is_restorable or each.content_bytes)):
         by_problem.setdefault((each.service_name, each.problem), []).extend(each.paths)
     return [
         f"the node didn't keep all of {format_paths(paths) or 'the files'} of {name}: {sanitize_status_text(problem)}"
@@ -145,4 +157,6 @@ def describe_losses(found: Iterable[WrittenFiles]) -> list[str]:
 
 
 def suggest_restore(retained: Sequence[WrittenFiles]) -> Remedy:
-    return swarmctl("app files restore", *([retained[0].id] if len(retained) == 1 else ()), "-a", retained[0].stack)
+    """Return the command. With an ID, even an empty database would replace the one in use."""
+    has_id = len(retained) == 1 and not retained[0].database_bytes
+    return swarmctl("app files restore", *([retained[0].id] if has_id else ()), "-a", retained[0].stack)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,7 +20,6 @@ from swarmbus.features.applications.workflows.data import file_moves
 from swarmbus.features.applications.workflows.data.persistent_paths import (
     ENTRIES_MAX,
     extend_persistent_paths,
-    get_restored_directory,
     parse_persistent_paths,
 )
 from swarmbus.features.applications.workflows.data.written_files import (
@@ -40,13 +39,18 @@ from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads import persistent_paths as model
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import is_covered, list_persistent_paths
-from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, read_move, with_move
+from swarmbus.kit.model.workloads.written_files import (
+    DISABLE_COPY,
+    FileMove,
+    format_paths,
+    get_restored_directory,
+    read_move,
+    with_move,
+)
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.app_processes import list_lasting_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, add_variables, fetch_variables
-
-DISABLE_COPY: Final = "DISABLE_DATABASE_COPY"
 
 
 class _Carry(NamedTuple):
@@ -171,7 +175,7 @@ class _Planner:
             for spec in (*self._specs, *(each.spec for each in self._processes)):
                 extend_persistent_paths(self._app, spec, entries)
         except (FailedPrecondition, InvalidArgument) as error:
-            if any(_has_written(each, entry) for each in sources for entry in entries):
+            if databases or any(_has_written(each, entry) for each in sources for entry in entries):
                 self._object(f"cannot move {', '.join(entries)} to a volume: {error}", *getattr(error, "__notes__", ()))
             return None
         sources = [each for each in sources if each.node == node]
@@ -198,6 +202,16 @@ class _Planner:
         written = [each.path for each in source.files.paths]
         return [x for x in own if not is_covered(x, mounted) or any(is_covered(y, [_locate(spec, x)]) for y in written)]
 
+    def _list_relocated(self, source: TaskFiles) -> dict[str, str]:
+        """Return the new places of the files that no volume can replace, if the release adds their directory."""
+        lacking = self._list_lacking(source, self._planned)
+        return {
+            each.path: f"{directory}/{posixpath.basename(each.path)}"
+            for each in source.files.missing_paths
+            if not source.find_entry(each) and not is_covered(each.path, self._planned)
+            if (directory := get_restored_directory(each.path)) in lacking
+        }
+
     async def _select_sources(self, databases: Sequence[TaskFiles]) -> list[TaskFiles]:
         admin_only = await fetch_admin_only(self._context, [*self._all_specs, *(x.spec for x in self._processes)])
         trusted = [each for each in self._processes if admin_only.describe(each.spec, is_current=True)]
@@ -214,7 +228,10 @@ class _Planner:
             elif each.is_movable:
                 sources.append(each)
             elif has_data or not all(entry.startswith("/") for entry in lacking):
-                self._object(f"{subject}: its node doesn't respond, or needs an upgrade of swarmbus")
+                self._object(
+                    f"{subject}: its node doesn't respond, or needs an upgrade of swarmbus",
+                    "if the node is up, an admin runs `swarmctl node upgrade`",
+                )
             elif lacking:
                 self._context.output.print_to_stderr(f"warning: {subject}: its node can't read the container's files")
         return sources
@@ -228,11 +245,16 @@ class _Planner:
             if entry:
                 needed.append(entry)
                 continue
+            if path.path in self._list_relocated(source):
+                continue
+            directory = get_restored_directory(path.path)
+            command = model.format_set_command(self._app, (*self._planned, directory))
+            if directory in self._planned:
+                command = f"swarmctl deploy --drop-settings && swarmctl app files restore -a {self._app}"
             self._object(
                 f"a new task of {source.files.service_name} would start without its database {format_paths([path])}, "
                 "and a volume can't replace that path",
-                f"configure the application to open it in {get_restored_directory(path.path)}, and after the deployment, "
-                f"run `swarmctl app files restore {source.files.id} -a {self._app}`",
+                f"change the code or the Dockerfile to open it in the directory {directory}, and then run `{command}`",
                 f"to start without such databases from now on, run `swarmctl env set {self._app} {DISABLE_COPY}=1`",
             )
         entries = dict.fromkeys((*needed, *list_entries(sources))) if needed else {}
@@ -245,12 +267,13 @@ class _Planner:
         written = {entry for entry in entries if any(_has_written(each, entry) for each in sources)}
         moves: dict[str, FileMove] = {}
         # A task without files may write one until it stops. Its version never wins.
-        for source in sorted(sources, key=lambda each: not each.files.paths):
+        for source in sorted(sources, key=lambda each: not each.files.content_bytes):
             own = [x for x in self._list_lacking(source, entries) if x not in written or _has_written(source, x)]
             if own and source.service is not None:
                 move = moves.get(source.service.name, FileMove())
                 paths = move.paths | {_locate(source.service.spec, x): model.get_entry_path(x) for x in own}
-                if source.files.paths:
+                paths |= self._list_relocated(source)
+                if source.files.content_bytes:
                     ids, preferred = (*move.sources, source.files.id), (source.files.id,) * is_preferred
                 else:
                     ids, preferred = (source.files.id, *move.sources), move.preferred

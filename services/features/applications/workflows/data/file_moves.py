@@ -25,9 +25,10 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability, FailureAction, NodeState, TaskState
+from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, get_entry_path
-from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, suggest_restore, with_move
+from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, with_move
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 
@@ -137,9 +138,8 @@ async def report_other_versions(
     for files in (each.files for each in reversed(found)):
         new = set(files.superseded).difference(known.get(files.id, ()))
         if paths := [each for each in files.paths if each.path in new and each.content_bytes]:
-            lines.append(
-                f"another version of {format_paths(paths)} is kept; to use it instead, run {suggest_restore([files])}"
-            )
+            command = swarmctl("app files restore", files.id, "-a", files.stack)
+            lines.append(f"another version of {format_paths(paths)} is kept; to use it instead, run {command}")
     if lines[_VERSIONS_MAX:]:
         lines[_VERSIONS_MAX:] = ["`swarmctl app files ls` lists the smaller versions"]
     for line in lines:

@@ -97,11 +97,6 @@ async def apply_persistent_paths(
     return replace(file, services=tuple(services), persistent_paths=entries)
 
 
-def get_restored_directory(path: str) -> str:
-    """Return the persistent path for a restored file whose own path can't be on a volume."""
-    return "/restored-files" if path.startswith("/") else "restored-files"
-
-
 async def store_persistent_paths(context: Context, app: str, entries: Sequence[str]) -> bool:
     """Add entries to the variable, without approving an operator's value. Return whether any was new."""
     is_admin = await context.get_role() is UserRole.ADMIN

@@ -7,10 +7,7 @@ from collections.abc import Sequence
 
 from swarmbus.features.applications.detection.procfile import WEB
 from swarmbus.features.applications.workflows.data import file_moves
-from swarmbus.features.applications.workflows.data.persistent_paths import (
-    get_restored_directory,
-    parse_persistent_paths,
-)
+from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
 from swarmbus.features.applications.workflows.data.written_files import (
     TaskFiles,
     fetch_files,
@@ -21,7 +18,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.persistent_paths import get_entry_path, is_covered, list_persistent_paths
-from swarmbus.kit.model.workloads.written_files import FileMove, format_paths
+from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, get_restored_directory
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.app_processes import list_lasting_processes
 from swarmbus.operations.context import Context
@@ -62,7 +59,8 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
                 f"the node didn't restore {format_paths(source.files.paths)}: {left.service_name} had host access or "
                 f"secrets that {receiver.name} lacks, or the files have just expired"
             )
-    places = sorted({moves[receiver.name].paths[path.path] for each in retained for path in each.files.paths})
+    moved = moves[receiver.name].paths
+    places = sorted({moved[path.path] for each in retained for path in each.files.paths if path.path in moved})
     context.output.print_to_stderr(f"restored {', '.join(places)} of {app}; a volume keeps these paths from now on")
     stopped = {each.files.id for each in (*retained, *distant, *running)}
     report_retained(context, [each for key, each in after.items() if key in stopped and not each.is_in_use])
@@ -79,7 +77,11 @@ async def list_absent_files(context: Context, app: str) -> list[str]:
         return bool(entry) and not is_covered(entry, present) and not any(is_covered(x, [entry]) for x in present)
 
     stopped = (each for each in found if each.task and each.files.expires_at and each.files.missing_paths)
-    return [x.files.id for x in stopped if all(is_absent(x.find_entry(path)) for path in x.files.paths)]
+    return [
+        x.files.id
+        for x in stopped
+        if all(is_absent(x.find_entry(path)) for path in x.files.paths if not path.is_scratch)
+    ]
 
 
 def _select_retained(app: str, found: Sequence[TaskFiles], ids: Sequence[str]) -> list[TaskFiles]:
@@ -137,7 +139,7 @@ def _plan_moves(
             if entry and is_allowed and entry.startswith("/") is is_container:
                 paths[written.path] = get_entry_path(entry)
                 entries.append(entry)
-            elif source in retained:
+            elif source in retained and not (written.is_scratch and source.files.content_bytes):
                 entries.append(directory := get_restored_directory("/" * is_container))
                 paths[written.path] = f"{directory}/{posixpath.basename(written.path)}"
         preferred = (source.files.id,) * (is_preferred and source in retained)

@@ -113,7 +113,10 @@ async def fetch_files(context: Context, services: Sequence[Service]) -> list[Tas
         return []
     found.update((x.task_id, describe(x.written_files, x.node_id)) for x in reports if x.written_files)
     await asyncio.gather(*map(search, filter(_is_running, tasks.values())))
-    return sorted((found | fresh).values(), key=lambda x: (x.files.content_bytes, -x.files.retained_at, x.files.id))
+    return sorted(
+        (found | fresh).values(),
+        key=lambda x: (x.files.database_bytes, x.files.content_bytes, -x.files.retained_at, x.files.id),
+    )
 
 
 async def _query(context: Context, task: Task, command: tuple[str, ...]) -> bytes:
@@ -127,7 +130,9 @@ async def _query(context: Context, task: Task, command: tuple[str, ...]) -> byte
 def list_entries(found: Sequence[TaskFiles]) -> list[str]:
     """Return as many entries for these files as ``PERSISTENT_PATHS`` can still take."""
     used = {entry for each in found if each.service for entry in list_persistent_paths(each.service.spec)}
-    entries = dict.fromkeys(entry for x in found for path in x.files.paths if (entry := x.find_entry(path)))
+    entries = dict.fromkeys(
+        entry for x in found for path in x.files.paths if not path.is_scratch and (entry := x.find_entry(path))
+    )
     return list(entries)[: max(0, ADDED_ENTRIES_MAX - len(used))]
 
 
