@@ -98,7 +98,7 @@ def test_search_names_data_without_code_or_caches(tmp_path: Path, shipped: str, 
     ],
 )
 def test_logs_and_temporary_files_are_not_reported(tmp_path: Path, written: str, expected: str) -> None:
-    paths = search(write(tmp_path, written)).paths
+    paths = search(write(write(tmp_path, ".env", "\n"), written)).paths
     assert format_paths(WrittenFiles(id="", paths=paths).missing_paths) == expected
     assert format_paths(each for each in paths if not each.is_scratch) == expected
 
