@@ -28,12 +28,12 @@ from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
+    KEPT_RECORD_LABEL,
     PERSISTENT_PATHS,
     VARIABLES_LABEL,
     RecordEntries,
     VariableChanges,
     format_record_name,
-    has_trusted_approvals,
     parse_record_revision,
     with_app_variables,
 )
@@ -120,7 +120,7 @@ def check_used_variables(used: Mapping[str, str], variables: AppVariables) -> No
 def apply_changes(old: AppVariables, changes: VariableChanges) -> AppVariables:
     values = {name: value for name, value in {**old.values, **changes.values}.items() if value is not None}
     names = (name for name in values if name in (changes.unapproved if name in changes.values else old.unapproved))
-    return AppVariables(values=values, unapproved=frozenset(names))
+    return AppVariables(values=values, unapproved=frozenset(names), kept=old.kept.difference(changes.values))
 
 
 def invert_changes(old: AppVariables, names: Collection[str], *, is_admin: bool) -> VariableChanges:
@@ -147,14 +147,13 @@ async def update_variables(
         records = await _list_records(client, app)
         old = _parse_newest_record(records)
         new = change(old)
-        if not is_admin:
-            own = (x for x, value in new.values.items() if x in old.unapproved or old.values.get(x) != value)
-            new = replace(new, unapproved=new.unapproved.union(own))
         if new == old:
             return old, new
         revision = 1 + (parse_record_revision(records[-1].spec.annotations) if records else 0)
+        kept = frozenset(name for name, _ in new.values.items() & old.values.items()) - old.by_operators
+        stored = replace(new, kept=kept & new.unapproved if is_admin else kept)
         try:
-            created = await _create_record(client, app, revision, new, is_admin=is_admin)
+            created = await _create_record(client, app, revision, stored, is_admin=is_admin)
         except (AlreadyExists, Conflict):
             continue
         # Remove all but the newest record of the variables. That can include the record just created, if other clients
@@ -169,10 +168,10 @@ async def update_variables(
 
 
 async def _create_record(client: Client, app: str, revision: int, variables: AppVariables, *, is_admin: bool) -> Config:
-    if not is_admin and variables.values.keys() - variables.unapproved:
-        with suppress(PermissionDenied):  # The leader decides whether the unchanged entries stay approved.
-            return await client.configs.create(_build_record(app, revision, variables, is_trusted=True))
-    return await client.configs.create(_build_record(app, revision, variables, is_trusted=is_admin))
+    if not is_admin and variables.kept:
+        with suppress(PermissionDenied):  # A leader of version 0.4.0 rejects the label.
+            return await client.configs.create(_build_record(app, revision, variables, KEPT_RECORD_LABEL))
+    return await client.configs.create(_build_record(app, revision, variables, ADMIN_RECORD_LABEL if is_admin else ""))
 
 
 async def _list_records(client: Client, app: str) -> list[Config]:
@@ -195,17 +194,16 @@ def _parse_newest_record(records: Sequence[Config]) -> AppVariables:
         error = FailedPrecondition(f"config {record.name} does not contain valid variables: {reason}")
         error.add_note(f"remove it with `swarmctl config rm {record.name}`, and then set the variables again")
         raise error from None
-    is_trusted = has_trusted_approvals(record.spec.annotations, record.number)
-    return variables if is_trusted else replace(variables, unapproved=frozenset(variables.values))
+    return variables.limit_trust(record.spec.annotations, record.number)
 
 
-def _build_record(app: str, revision: int, variables: AppVariables, *, is_trusted: bool) -> ConfigSpec:
+def _build_record(app: str, revision: int, variables: AppVariables, trust_label: str) -> ConfigSpec:
     labels = {
         STACK_LABEL: app,
         VARIABLES_LABEL: " ".join(sorted(variables.values)),
         # This label has an effect only if the application is deployed with a TTL, which may happen later.
         EXPIRY_LABEL: expiry_label_value(app),
-        **({ADMIN_RECORD_LABEL: "true"} if is_trusted else {}),
+        **({trust_label: "true"} if trust_label else {}),
     }
     annotations = Annotations(name=format_record_name(app, revision), labels=labels)
     return ConfigSpec(annotations=annotations, data=msgspec.json.encode(variables, order="sorted"))

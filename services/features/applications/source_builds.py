@@ -75,7 +75,7 @@ async def _package_directory(
         loop.call_soon_threadsafe(context.output.print_to_stderr, message)
 
     is_operator = await context.is_operator()
-    allowed = packaging.mask_variables(variables.environment, variables.unapproved, is_operator=is_operator)
+    allowed = packaging.mask_variables(variables.environment, variables.by_operators, is_operator=is_operator)
     if withheld := [name for name, value in variables.environment.items() if allowed.get(name) != value]:
         names = ", ".join(sorted(withheld)[: source_files.REPORTED_MAX])
         report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")

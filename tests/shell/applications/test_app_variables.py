@@ -23,6 +23,7 @@ from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, TaskSpec
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
     GENERATED_LABEL,
+    KEPT_RECORD_LABEL,
     PROGRAM,
     VARIABLES_LABEL,
     VariableChanges,
@@ -248,23 +249,22 @@ def test_operator_can_change_variables_unless_application_is_restricted_to_admin
 @pytest.mark.parametrize(
     ("data", "is_allowed"),
     [
-        (b'{"values": {"A": "1", "B": "2", "C": "3"}, "unapproved": ["B", "C"]}', True),
-        (b'{"values": {"A": "changed"}, "unapproved": ["A"]}', True),
-        (b'{"values": {"A": "changed"}}', False),
-        (b'{"values": {"A": "1", "B": "2"}}', False),
-        (b'{"values": {"A": "1", "C": "3"}}', False),
+        (b'{"values": {"A": "1", "B": "2", "C": "3"}, "kept": ["A"]}', True),
+        (b'{"values": {"A": "changed"}, "kept": ["A"]}', False),
+        (b'{"values": {"A": "1", "B": "2"}, "kept": ["A", "B"]}', False),
+        (b'{"values": {"A": "1", "C": "3"}, "kept": ["C"]}', False),
         (b'{"values": {"A": "\xff"}}', False),
     ],
 )
-def test_operator_can_keep_approvals_but_add_none(data: bytes, is_allowed: bool) -> None:
+def test_operator_can_keep_admin_values_but_claim_no_others(data: bytes, is_allowed: bool) -> None:
     labels = {VARIABLES_LABEL: "A B", ADMIN_RECORD_LABEL: "true"}
     old = b'{"values": {"A": "1", "B": "2"}, "unapproved": ["B"]}'
     stored = Config(id="c1", spec=ConfigSpec(annotations=named("site_swarmbus.env.1", labels), data=old))
-    write = create_config(ConfigSpec(annotations=named("site_swarmbus.env.2", labels), data=data))
+    write = create_config(ConfigSpec(annotations=named("site_swarmbus.env.2", {KEPT_RECORD_LABEL: "true"}), data=data))
     process = service("site_app", using(), {PROGRAM: "here"})
     assert (not denial(write, stored, process, user=STACK_OPERATOR)) == is_allowed
     admin_only = service("site_app", TaskSpec(driver="process"), {PROGRAM: "here"})
-    for objects in ((stored,), (process,), (replace(stored, number=2), process), (stored, admin_only)):
+    for objects in ((process,), (replace(stored, number=2), process), (stored, admin_only)):
         assert denial(write, *objects, user=STACK_OPERATOR)
 
 

@@ -69,9 +69,10 @@ def test_operator_change_keeps_admin_variables_in_builds(run: Any) -> None:
         await share(blog)
         with acting_as("ana"):
             await store_changes(blog.client, "blog", VariableChanges(values={"A": "1"}, unapproved=("A",)))
-            assert (await fetch_variables(blog.client, "blog")).unapproved == {"A"}
             await store_changes(blog.client, "blog", VariableChanges(values={"BASH_ENV": "1"}))
-            assert "BASH_ENV" in (await fetch_variables(blog.client, "blog")).unapproved
+        await store_changes(blog.client, "blog", VariableChanges(values={"B": "1"}))
+        stored = await fetch_variables(blog.client, "blog")
+        assert (stored.by_operators, stored.unapproved) == ({"A", "BASH_ENV"}, {"A", "BASH_ENV", "VITE_API"})
 
     run(test)
 

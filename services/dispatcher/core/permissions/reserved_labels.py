@@ -37,7 +37,12 @@ from swarmbus.kit.model.typed_data.keys import RESERVED_LABEL_PREFIX
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
 from swarmbus.kit.model.workloads import stack_expiry
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, MAINTENANCE_LABEL, PROXY_LABEL
-from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, GENERATED_LABEL, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import (
+    ADMIN_RECORD_LABEL,
+    GENERATED_LABEL,
+    KEPT_RECORD_LABEL,
+    VARIABLES_LABEL,
+)
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
@@ -149,6 +154,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     REJECTED_FINGERPRINT_LABEL: REMOVABLE,
     SHARED_LABEL: ADMINS_ONLY,
     ADMIN_RECORD_LABEL: ADMINS_ONLY,
+    KEPT_RECORD_LABEL: ADMINS_ONLY,  # ``kept_variables`` has the exception.
     LEGACY_SYSTEM_LABEL: ADMINS_ONLY,
     REGISTRY_LABEL: ADMINS_ONLY,
     LOGIN_STACK_LABEL: ADMINS_ONLY,

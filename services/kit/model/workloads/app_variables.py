@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, Self
 
 from msgspec.structs import replace
 
@@ -24,7 +24,9 @@ PROGRAM: Final = "swarmbus.program"
 VARIABLES_LABEL: Final = "swarmbus.env"
 """The label that lists the names of the variables in a service or a record, separated by spaces."""
 ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
-"""The label of a record whose approved entries an admin has set. The leader checks that for other users."""
+"""The label of a record that an admin created. The gateway doesn't let other users set it."""
+KEPT_RECORD_LABEL: Final = "swarmbus.env.kept"
+"""The label of an operator's record whose ``kept`` entries the leader has checked."""
 GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
 RELEASE_COMMAND: Final = "RELEASE_COMMAND"
@@ -57,11 +59,20 @@ class RecordEntries(Value, frozen=True, kw_only=True):
     """The variables, the settings, and the entries of each attachment request."""
     unapproved: frozenset[str] = frozenset()
     """The names of the variables that a user other than an admin may have set."""
+    kept: frozenset[str] = frozenset()
+    """The unapproved entries that still have an admin's value, which builds may receive."""
 
+    @property
+    def by_operators(self) -> frozenset[str]:
+        return self.unapproved - self.kept
 
-def has_trusted_approvals(annotations: Annotations, version: int) -> bool:
-    """Only a config's first version counts, because a rotation replaces its data but keeps its labels."""
-    return ADMIN_RECORD_LABEL in annotations.labels and version == 1
+    def limit_trust(self, annotations: Annotations, version: int) -> Self:
+        """Return the entries without the claims that the labels of their config don't support."""
+        labels = annotations.labels if version == 1 else {}  # A rotation replaces the data, but keeps the labels.
+        if ADMIN_RECORD_LABEL in labels:
+            return self
+        kept = self.kept if KEPT_RECORD_LABEL in labels else frozenset()
+        return replace(self, unapproved=frozenset(self.values), kept=kept)
 
 
 def is_app_process(spec: ServiceSpec) -> bool:

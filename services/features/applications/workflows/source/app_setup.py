@@ -137,7 +137,7 @@ class SetupOffer:
             # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
             stored, is_operator = stack.variables, await context.is_operator()
             if any(each.folder for each in app.file.builds.values()):
-                self._approved = mask_variables(stored.environment, stored.unapproved, is_operator=is_operator)
+                self._approved = mask_variables(stored.environment, stored.by_operators, is_operator=is_operator)
             examples = await asyncio.to_thread(read_example_settings, directory)
             known = collect_environment(app.file, stack, app.programs)
             self._examples = {name: value for name, value in examples.items() if name not in known}

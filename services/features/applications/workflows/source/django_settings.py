@@ -38,7 +38,7 @@ async def fetch_django_needs(
     site = find_site(file.services)
     if site is None or (build := file.builds.get(site.annotations.name)) is None or build.folder is None:
         return declared
-    allowed = mask_variables(stored.environment, stored.unapproved, is_operator=await context.is_operator())
+    allowed = mask_variables(stored.environment, stored.by_operators, is_operator=await context.is_operator())
     is_withheld = "DJANGO_SETTINGS_MODULE" in stored.environment.keys() - allowed.keys()
     if is_withheld or not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
         return declared
