@@ -18,6 +18,7 @@ _UNKNOWN_TO_0_4: Final = (
     "commit_message",
     "is_dirty",
     "notices",
+    "input_digests",
 )
 _NEW_IN_0_4: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope", "follows")
 _UNKNOWN_TO_0_3: Final = (*_UNKNOWN_TO_0_4, *_NEW_IN_0_4)

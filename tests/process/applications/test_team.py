@@ -30,7 +30,7 @@ from tests.support.waiting import scaled, wait_until
 pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1200)]
 SITE = "blog.example.org"
 LAPTOP = 1
-ROUTINE_LINES_MAX = 7
+ROUTINE_LINES_MAX = 6
 
 
 def git(directory: Path, *arguments: str) -> None:
@@ -131,7 +131,7 @@ def change_code_and_settings(teammate: Member, job: Member, curl: tuple[str, ...
 def look_around(teammate: Member, curl: tuple[str, ...], url: str) -> None:
     assert url in teammate.run("app ls")
     assert url in teammate.run("app open")
-    assert "worker tick" in teammate.run("logs")
+    assert "worker tick" in teammate.run("logs --tail 3")
     assert "blog_web" in teammate.run("stats --no-stream")
     assert "SECRET_KEY" in teammate.run("env ls")
     assert "[X] 0001_initial" in teammate.run("run python manage.py showmigrations posts")
@@ -175,6 +175,8 @@ def test_team_with_one_admin_runs_application(tmp_path: Path) -> None:
             owner.run("app share blog")
             change_code_and_settings(teammate, job, curl, url)
             look_around(teammate, curl, url)
+            owner.commit("v1", "v2.1", "Show a minor version")
+            assert len(owner.run("deploy").splitlines()) <= ROUTINE_LINES_MAX
             with pebble(tmp_path, host=hosts.address(LAPTOP), resolve_to=hosts.address(0), wrapper=curl[:-1]) as acme:
                 owner.run(f"cluster update --acme-directory {acme.directory}")
                 add_domain(cluster, acme, teammate, curl)
@@ -186,5 +188,3 @@ def test_team_with_one_admin_runs_application(tmp_path: Path) -> None:
         assert request(curl, url) is None
         teammate.run("app maintenance off")
         assert request(curl, url) == "v3 None posts=1\n"
-        owner.commit("v1", "v4", "Show the fourth version")
-        assert len(owner.run("deploy").splitlines()) <= ROUTINE_LINES_MAX

@@ -140,7 +140,6 @@ SAFE_VARIABLE_PATTERNS = {
     "features/applications/detection/manifests/render_variables.py": "inserts an escaped path, only in the client",
     "features/applications/detection/manifests/render_yaml.py": "inserts a directory name that a pattern has matched, only in the client",
     "features/applications/detection/manifests/site_address.py": "inserts escaped host names, only in the client",
-    "features/applications/detection/needs/data_paths.py": "inserts an escaped path, only in the client",
     "features/applications/detection/needs/detection.py": "iterates over a table of constant patterns",
     "features/applications/detection/node.py": "inserts constants",
     "supervisor/log_file.py": "inserts an escaped file name",

@@ -106,6 +106,7 @@ def find_certificate_issues(context: IssueContext, service: Service) -> Iterator
                 severity = BAD if existing is None else WARN
                 yield _build_certificate_issue(service, secret, severity, format_finding(finding), get_remedy(finding))
         else:
+            finding = finding if any(order.secret == secret for order in orders) else None
             remedy = suggest(
                 "run ", swarmctl("secret rotate", existing.name, Placeholder("FILE")), " with a new certificate"
             )

@@ -36,7 +36,7 @@ ISSUE_KEYS: Final = (
 """The wire and JSON keys of an issue that needs attention."""
 FINDING_KEYS: Final = (
     "about", "state", "waits_for", "since", "refusals", "nearest", "mend", "failed_task", "port", "is_idle",
-    "volume", "needs_user", "backups_of", "certificate", "is_final", "issue", "commands",
+    "volume", "needs_user", "backups_of", "certificate", "is_final", "issue", "commands", "uncertified_hosts",
 )  # fmt: skip  # several items per line
 """The wire and JSON keys of a finding."""
 

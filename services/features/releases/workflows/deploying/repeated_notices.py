@@ -22,5 +22,6 @@ async def select_new_notices(context: Context, stack: str, notices: Sequence[str
         for release in reversed(await releases.list(stack)):
             if release.state is ReleaseState.SUCCEEDED and not release.is_partial:
                 plan = (await releases.get(stack, release.number)).plan
-                return [each for each in notices if plan is None or hash_notice(each) not in plan.notices]
+                if plan is not None and plan.notices:  # A rollback or a promotion has none.
+                    return [each for each in notices if hash_notice(each) not in plan.notices]
     return notices
