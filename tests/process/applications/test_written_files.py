@@ -67,9 +67,10 @@ def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
 
 def test_next_task_starts_with_database_and_uploads_are_restored(tmp_path: Path) -> None:
     (directory := tmp_path / "shop").mkdir()
+    (directory / "version").write_text("one")
     (directory / "stack.yaml").write_text(
         "services:\n  web: {x-driver: process, build: ., command: sleep 1000, stop_signal: SIGKILL,\n"
-        "    deploy: {update_config: {order: start-first, monitor: 1s}, restart_policy: {delay: 0s}}}\n"
+        "    deploy: {update_config: {monitor: 1s}, restart_policy: {delay: 0s}}}\n"
     )
     with BridgedHosts(1) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
         node = swarm.node("n1")
