@@ -137,6 +137,7 @@ SAFE_VARIABLE_PATTERNS = {
     "kit/model/status/legacy_text.py": "compiles a table of constant formats",
     "kit/runtime/line_pattern.py": "compiles a user's pattern only in the client, to validate it",
     "kit/runtime/line_pattern_worker.py": "runs in a child process with a CPU time limit",
+    "features/applications/core/log_errors.py": "inserts an escaped name or port between fixed classes",
     "features/applications/detection/manifests/render_variables.py": "inserts an escaped path, only in the client",
     "features/applications/detection/manifests/render_yaml.py": "inserts a directory name that a pattern has matched, only in the client",
     "features/applications/detection/manifests/site_address.py": "inserts escaped host names, only in the client",

@@ -37,8 +37,7 @@ def to_json_value(value: object) -> Any:
                 fields[REGISTRY_AUTH] = REDACTED  # Hide the credentials, which only nodes need.
             if "mend" in fields:
                 fields |= get_json_key_aliases(fields)
-                if not fields["commands"]:
-                    del fields["commands"]
+                fields = {key: x for key, x in fields.items() if x or key not in {"commands", "uncertified_hosts"}}
             tag = value.__struct_config__.tag
             return fields if tag is None else {"type": tag, **fields}
         case IntEnum():
