@@ -28,8 +28,8 @@ from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
-    KEPT_RECORD_LABEL,
     PERSISTENT_PATHS,
+    UNCHANGED_RECORD_LABEL,
     VARIABLES_LABEL,
     RecordEntries,
     VariableChanges,
@@ -120,7 +120,7 @@ def check_used_variables(used: Mapping[str, str], variables: AppVariables) -> No
 def apply_changes(old: AppVariables, changes: VariableChanges) -> AppVariables:
     values = {name: value for name, value in {**old.values, **changes.values}.items() if value is not None}
     names = (name for name in values if name in (changes.unapproved if name in changes.values else old.unapproved))
-    return AppVariables(values=values, unapproved=frozenset(names), kept=old.kept.difference(changes.values))
+    return AppVariables(values=values, unapproved=frozenset(names), unchanged=old.unchanged.difference(changes.values))
 
 
 def invert_changes(old: AppVariables, names: Collection[str], *, is_admin: bool) -> VariableChanges:
@@ -150,8 +150,8 @@ async def update_variables(
         if new == old:
             return old, new
         revision = 1 + (parse_record_revision(records[-1].spec.annotations) if records else 0)
-        kept = frozenset(name for name, _ in new.values.items() & old.values.items()) - old.by_operators
-        stored = replace(new, kept=kept & new.unapproved if is_admin else kept)
+        unchanged = frozenset(name for name, _ in new.values.items() & old.values.items()) - old.by_operators
+        stored = replace(new, unchanged=unchanged & new.unapproved if is_admin else unchanged)
         try:
             created = await _create_record(client, app, revision, stored, is_admin=is_admin)
         except (AlreadyExists, Conflict):
@@ -168,9 +168,9 @@ async def update_variables(
 
 
 async def _create_record(client: Client, app: str, revision: int, variables: AppVariables, *, is_admin: bool) -> Config:
-    if not is_admin and variables.kept:
+    if not is_admin and variables.unchanged:
         with suppress(PermissionDenied):  # A leader of version 0.4.0 rejects the label.
-            return await client.configs.create(_build_record(app, revision, variables, KEPT_RECORD_LABEL))
+            return await client.configs.create(_build_record(app, revision, variables, UNCHANGED_RECORD_LABEL))
     return await client.configs.create(_build_record(app, revision, variables, ADMIN_RECORD_LABEL if is_admin else ""))
 
 

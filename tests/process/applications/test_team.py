@@ -128,7 +128,7 @@ def change_code_and_settings(teammate: Member, job: Member, curl: tuple[str, ...
     teammate.run("app restart")
 
 
-def look_around(teammate: Member, curl: tuple[str, ...], url: str) -> None:
+def inspect_application(teammate: Member, curl: tuple[str, ...], url: str) -> None:
     assert url in teammate.run("app ls")
     assert url in teammate.run("app open")
     assert "worker tick" in teammate.run("logs --tail 3")
@@ -174,7 +174,7 @@ def test_team_with_one_admin_runs_application(tmp_path: Path) -> None:
         with expect_no_failed_request(curl, url):
             owner.run("app share blog")
             change_code_and_settings(teammate, job, curl, url)
-            look_around(teammate, curl, url)
+            inspect_application(teammate, curl, url)
             owner.commit("v1", "v2.1", "Show a minor version")
             assert len(owner.run("deploy").splitlines()) <= ROUTINE_LINES_MAX
             with pebble(tmp_path, host=hosts.address(LAPTOP), resolve_to=hosts.address(0), wrapper=curl[:-1]) as acme:

@@ -23,8 +23,8 @@ from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, TaskSpec
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
     GENERATED_LABEL,
-    KEPT_RECORD_LABEL,
     PROGRAM,
+    UNCHANGED_RECORD_LABEL,
     VARIABLES_LABEL,
     VariableChanges,
 )
@@ -249,10 +249,10 @@ def test_operator_can_change_variables_unless_application_is_restricted_to_admin
 @pytest.mark.parametrize(
     ("data", "is_allowed"),
     [
-        (b'{"values": {"A": "1", "B": "2", "C": "3"}, "kept": ["A"]}', True),
-        (b'{"values": {"A": "changed"}, "kept": ["A"]}', False),
-        (b'{"values": {"A": "1", "B": "2"}, "kept": ["A", "B"]}', False),
-        (b'{"values": {"A": "1", "C": "3"}, "kept": ["C"]}', False),
+        (b'{"values": {"A": "1", "B": "2", "C": "3"}, "unchanged": ["A"]}', True),
+        (b'{"values": {"A": "changed"}, "unchanged": ["A"]}', False),
+        (b'{"values": {"A": "1", "B": "2"}, "unchanged": ["A", "B"]}', False),
+        (b'{"values": {"A": "1", "C": "3"}, "unchanged": ["C"]}', False),
         (b'{"values": {"A": "\xff"}}', False),
     ],
 )
@@ -260,7 +260,9 @@ def test_operator_can_keep_admin_values_but_claim_no_others(data: bytes, is_allo
     labels = {VARIABLES_LABEL: "A B", ADMIN_RECORD_LABEL: "true"}
     old = b'{"values": {"A": "1", "B": "2"}, "unapproved": ["B"]}'
     stored = Config(id="c1", spec=ConfigSpec(annotations=named("site_swarmbus.env.1", labels), data=old))
-    write = create_config(ConfigSpec(annotations=named("site_swarmbus.env.2", {KEPT_RECORD_LABEL: "true"}), data=data))
+    write = create_config(
+        ConfigSpec(annotations=named("site_swarmbus.env.2", {UNCHANGED_RECORD_LABEL: "true"}), data=data)
+    )
     process = service("site_app", using(), {PROGRAM: "here"})
     assert (not denial(write, stored, process, user=STACK_OPERATOR)) == is_allowed
     admin_only = service("site_app", TaskSpec(driver="process"), {PROGRAM: "here"})

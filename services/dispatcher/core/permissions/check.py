@@ -27,12 +27,12 @@ from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task,
 from swarmbus.dispatcher.core.base.results import RequestResult, check_version
 from swarmbus.dispatcher.core.permissions import dropped_grants
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
-from swarmbus.dispatcher.core.permissions.kept_variables import keeps_only_admin_values
 from swarmbus.dispatcher.core.permissions.logins import with_stored_login
 from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record, build_restored_record
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
+from swarmbus.dispatcher.core.permissions.unchanged_variables import keeps_only_admin_values
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
@@ -66,7 +66,7 @@ from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Rep
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_engine, get_volume_key
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
-from swarmbus.kit.model.workloads.app_variables import KEPT_RECORD_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.app_variables import UNCHANGED_RECORD_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE
@@ -411,9 +411,9 @@ class PermissionCheck:
         elif not is_removed and not _is_plain_network(new.spec):
             yield "a network with a custom driver, options, or addresses can affect the host network"
         labels = {} if old is None else old.spec.annotations.labels
-        is_kept = old is None and KEPT_RECORD_LABEL in new.spec.annotations.labels
-        if is_kept and isinstance(new, Config) and keeps_only_admin_values(self._state, new):
-            labels = {KEPT_RECORD_LABEL: "true"}
+        has_claim = old is None and UNCHANGED_RECORD_LABEL in new.spec.annotations.labels
+        if has_claim and isinstance(new, Config) and keeps_only_admin_values(self._state, new):
+            labels = {UNCHANGED_RECORD_LABEL: "true"}
         yield get_label_denial_reason(LabeledObjectType(kind), new.spec.annotations, labels)
 
     def _judge_config(self, old: Config | None, new: Config) -> Iterator[str]:

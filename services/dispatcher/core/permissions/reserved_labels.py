@@ -40,7 +40,7 @@ from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, MAINTENANCE_
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
     GENERATED_LABEL,
-    KEPT_RECORD_LABEL,
+    UNCHANGED_RECORD_LABEL,
     VARIABLES_LABEL,
 )
 from swarmbus.kit.model.workloads.confinement import is_confined
@@ -154,7 +154,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     REJECTED_FINGERPRINT_LABEL: REMOVABLE,
     SHARED_LABEL: ADMINS_ONLY,
     ADMIN_RECORD_LABEL: ADMINS_ONLY,
-    KEPT_RECORD_LABEL: ADMINS_ONLY,  # ``kept_variables`` has the exception.
+    UNCHANGED_RECORD_LABEL: ADMINS_ONLY,  # ``unchanged_variables`` has the exception.
     LEGACY_SYSTEM_LABEL: ADMINS_ONLY,
     REGISTRY_LABEL: ADMINS_ONLY,
     LOGIN_STACK_LABEL: ADMINS_ONLY,

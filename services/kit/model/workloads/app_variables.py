@@ -25,8 +25,8 @@ VARIABLES_LABEL: Final = "swarmbus.env"
 """The label that lists the names of the variables in a service or a record, separated by spaces."""
 ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
 """The label of a record that an admin created. The gateway doesn't let other users set it."""
-KEPT_RECORD_LABEL: Final = "swarmbus.env.kept"
-"""The label of an operator's record whose ``kept`` entries the leader has checked."""
+UNCHANGED_RECORD_LABEL: Final = "swarmbus.env.unchanged"
+"""The label of an operator's record whose ``unchanged`` entries the leader has checked."""
 GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
 RELEASE_COMMAND: Final = "RELEASE_COMMAND"
@@ -59,20 +59,20 @@ class RecordEntries(Value, frozen=True, kw_only=True):
     """The variables, the settings, and the entries of each attachment request."""
     unapproved: frozenset[str] = frozenset()
     """The names of the variables that a user other than an admin may have set."""
-    kept: frozenset[str] = frozenset()
+    unchanged: frozenset[str] = frozenset()
     """The unapproved entries that still have an admin's value, which builds may receive."""
 
     @property
     def by_operators(self) -> frozenset[str]:
-        return self.unapproved - self.kept
+        return self.unapproved - self.unchanged
 
     def limit_trust(self, annotations: Annotations, version: int) -> Self:
         """Return the entries without the claims that the labels of their config don't support."""
         labels = annotations.labels if version == 1 else {}  # A rotation replaces the data, but keeps the labels.
         if ADMIN_RECORD_LABEL in labels:
             return self
-        kept = self.kept if KEPT_RECORD_LABEL in labels else frozenset()
-        return replace(self, unapproved=frozenset(self.values), kept=kept)
+        unchanged = self.unchanged if UNCHANGED_RECORD_LABEL in labels else frozenset()
+        return replace(self, unapproved=frozenset(self.values), unchanged=unchanged)
 
 
 def is_app_process(spec: ServiceSpec) -> bool:
