@@ -124,7 +124,7 @@ def test_caller_with_full_access_can_use_node_files(node: WebHarness, tmp_path: 
     result, accesses = run_audited(node, text, "deploy", "--detach", "--no-environment", "-c", "-", "app", user=b"")
     assert result.exit_code == 0, result
     assert [each.spec.task.container.env for each in node.server.state.services.values()] == [("A=1",)]
-    assert {each.split()[0] for each in accesses if str(file) in each} == {"open", "stat"}
+    assert {each.split()[0] for each in accesses if str(file) in each} == {"lstat", "open", "stat"}
 
 
 @pytest.mark.parametrize(

@@ -76,8 +76,18 @@ async def _is_directory_variable(context: Context, name: str) -> bool:
     return False
 
 
-def _add_set_arguments(parser: CommandParser) -> None:
+def _add_leading_app(parser: CommandParser) -> None:
+    """Add the optional first argument. If the application is omitted, it receives the first variable."""
     add_app_argument(parser)
+    parser.add_argument("first", nargs="?", metavar="APP", help="name of the application, instead of --app")
+
+
+def _list_positionals(first: str | None, others: Sequence[str]) -> list[str]:
+    return [*others] if first is None else [first, *others]
+
+
+def _add_set_arguments(parser: CommandParser) -> None:
+    _add_leading_app(parser)
     parser.add_argument(
         "variables", nargs="*", metavar="NAME=VALUE", help="variable to set; without =VALUE, use the local value"
     )
@@ -86,7 +96,7 @@ def _add_set_arguments(parser: CommandParser) -> None:
 
 
 async def _set_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    entries, positional = list(flags.variables), None
+    entries, positional = _list_positionals(flags.first, flags.variables), None
     if flags.app is None and entries and "=" not in entries[0]:
         is_variable = entries[0].isupper() and entries[0] in os.environ and not await _is_known_app(context, entries[0])
         if is_variable and (entries[1:] or flags.env_file):
@@ -116,13 +126,13 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
 
 
 def _add_unset_arguments(parser: CommandParser) -> None:
-    add_app_argument(parser)
+    _add_leading_app(parser)
     parser.add_argument("names", nargs="+", metavar="NAME", help="variable to remove")
     add_deploy_wait_flags(parser, is_app=True)
 
 
 async def _unset_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    names, positional = list(flags.names), None
+    names, positional = _list_positionals(flags.first, flags.names), None
     if flags.app is None and not names[1:] and await _is_known_app(context, names[0]):
         raise UsageError("missing: NAME", "use `swarmctl env unset APP NAME`")
     if flags.app is None and names[1:] and not await _is_directory_variable(context, names[0]):
