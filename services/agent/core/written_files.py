@@ -100,16 +100,20 @@ class DirectorySummary(Struct):
         self.has_code |= is_code(name) or name in DEPENDENCIES or (is_executable and "." not in name)
         self.has_shipped_files |= not _PLACEHOLDER.fullmatch(name)
 
-    def add_written(self, name: str, content_bytes: int, *, has_database: bool, is_generated: bool) -> None:
+    def add_written(
+        self, name: str, content_bytes: int, size_bytes: int, *, has_database: bool, is_generated: bool
+    ) -> None:
         if is_code(name) and _BUILD_OUTPUT.search(self.prefix) and not _DATA_DIRECTORY.search(self.prefix):
             self.add_shipped(name)  # The start command compiles the application.
             return
         path = self.prefix + name
         if not has_database and (is_generated or _SCRATCH.search(path)) and not _NEVER_SCRATCH.search(path):
-            self.paths.append(WrittenPath(path=path, is_scratch=True))
+            self.paths.append(WrittenPath(path=path, size_bytes=size_bytes, is_scratch=True))
             return
         self.has_own_data |= self.prefix.startswith("/") or not (has_database or _DOCUMENT.fullmatch(name))
-        self.paths.append(WrittenPath(path=path, has_database=has_database, content_bytes=content_bytes))
+        self.paths.append(
+            WrittenPath(path=path, has_database=has_database, content_bytes=content_bytes, size_bytes=size_bytes)
+        )
 
     def add_directory(self, child: DirectorySummary, *, is_changed: bool, is_one_database: bool) -> None:
         """Add a subdirectory as one path, unless a volume in its place would hide files that deployments update."""
@@ -131,6 +135,7 @@ class DirectorySummary(Struct):
                 is_file=False,
                 has_database=has_database,
                 content_bytes=size or int(has_database),
+                size_bytes=sum(each.size_bytes for each in child.paths),
                 is_scratch=is_scratch,
             )
         )

@@ -45,6 +45,7 @@ RECORD_BYTES_MAX = 16 << 10
 At this size, a batch of 64 task statuses fits in one transaction, and a list of hundreds of nodes fits in one reply.
 """
 
+_EXPIRY_MAX_S = 366 * 86_400.0
 _TIMES = {"timestamp", "at", "since"}
 _CONTROL_CHARACTERS = dict.fromkeys({*range(32), *range(127, 160)} - {ord("\n"), ord("\t")})
 _STEPS = ((1024, 4096), (128, 4096), (128, 64), (0, 0))
@@ -115,6 +116,8 @@ def _clamp_int(value: int, name: str, walk: _ClampState) -> int:
 
 
 def _clamp_float(value: float, name: str, walk: _ClampState) -> float:
+    if name == "expires_at":
+        return value if 0.0 <= value <= walk.now + _EXPIRY_MAX_S else walk.now
     if name in _TIMES or name.endswith("_at"):
         return value if 0.0 <= value <= walk.now + AHEAD_MAX_S else walk.now
     return value if -NUMBER_MAX <= value <= NUMBER_MAX else 0.0

@@ -109,7 +109,7 @@ def test_operator_keeps_database_and_restores_uploads_after_stack_rm(tmp_path: P
         (restore,) = re.findall(r"and then run `(.*)`", run("swarmctl stack rm shop"))
         assert restore in run("swarmctl deploy --stable=1s")
         run("swarmctl exec shop_worker sh -c 'mkdir uploads; echo newer > uploads/logo; echo other > uploads/other'")
-        (undo,) = re.findall(r"to use it instead, run `(.*)`", run(restore))
-        assert run("swarmctl exec shop_worker sh -c './add second; cat uploads/*'") == "first second\nold\nother\n"
-        run(undo)
-        assert run("swarmctl exec shop_worker cat uploads/logo") == "newer\n"
+        (choice,) = re.findall(r"the one in use, run `(.*)`", run(restore))
+        assert run("swarmctl exec shop_worker sh -c './add second; cat uploads/*'") == "first second\nnewer\nother\n"
+        run(choice)
+        assert run("swarmctl exec shop_worker cat uploads/logo") == "old\n"

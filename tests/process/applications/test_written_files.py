@@ -45,6 +45,13 @@ def create_app(directory: Path, procfile: str) -> Path:
     return directory
 
 
+def start_two_nodes(hosts: BridgedHosts, swarm: Swarm) -> None:
+    for index in range(2):
+        node = swarm.joining("n2") if index else swarm.node("n1")
+        node.remote_api, node.wrapper = f"{hosts.address(index)}:4242", hosts.wrapper(index)
+        node.start()
+
+
 def run_restore(app: App, output: str) -> None:
     (command,) = set(re.findall(r"`swarmctl (app files restore.*?)`", output))
     app.swarmctl(*shlex.split(command))
@@ -52,10 +59,7 @@ def run_restore(app: App, output: str) -> None:
 
 def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
     with BridgedHosts(2) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
-        for index in range(2):
-            node = swarm.joining("n2") if index else swarm.node("n1")
-            node.remote_api, node.wrapper = f"{hosts.address(index)}:4242", hosts.wrapper(index)
-            node.start()
+        start_two_nodes(hosts, swarm)
         app = App(swarm.leader(), create_app(tmp_path, "worker: ./count\nclock: sleep 1000\n"))
         app.swarmctl(*DEPLOY)
         wait_until(lambda: "committed" in app.swarmctl("logs", "shop_worker").stdout, "a row")
@@ -63,6 +67,33 @@ def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
         rows = re.findall(r"committed (\d+)", app.swarmctl("logs", "shop_worker").stdout)
         assert len(rows) == len(set(rows))
         assert "warning" not in app.swarmctl(*DEPLOY).stderr
+
+
+def test_database_survives_drain_and_uploads_of_both_nodes_are_restored(tmp_path: Path) -> None:
+    with BridgedHosts(2) as hosts, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        start_two_nodes(hosts, swarm)
+        app = App(swarm.leader(), create_app(tmp_path, "worker: sleep 1000\n"))
+
+        def run(script: str) -> str:
+            return app.swarmctl("exec", "shop_worker", "sh", "-ec", script).stdout
+
+        def follow(output: str) -> None:
+            for command in re.findall(r"run `(.* && .*)`", output)[0].split(" && "):
+                app.swarmctl(*shlex.split(command)[1:])
+
+        app.swarmctl("node", "pause", "n1")
+        app.swarmctl(*DEPLOY)
+        app.swarmctl("node", "activate", "n1")
+        run("mkdir uploads; echo a > uploads/a")
+        app.swarmctl("node", "drain", "n2")
+        app.swarmctl("node", "activate", "n2")
+        run("mkdir uploads; echo b > uploads/b")
+        wait_until(lambda: "kept until" in app.swarmctl("app", "files").stdout, "the heartbeat")
+        output = app.swarmctl("app", "files", "restore", code=1).stderr
+        follow(output)
+        assert run(f"cat uploads/*; {CREATE_DATABASE}") == "a\nb\n"
+        follow(app.swarmctl("node", "drain", "n1", code=1).stderr)
+        assert run("cat a.db") == ROW
 
 
 def test_next_task_starts_with_database_and_uploads_are_restored(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ def test_release_names_other_files_without_moving_them(
 ) -> None:
     report_written(monkeypatch, UPLOADS)
     assert (REPLACEMENTS[command](), started.called) == (0, False)
-    assert "`swarmctl app files restore t1 -a shop`" in capsys.readouterr().err
+    assert "`swarmctl app files restore -a shop`" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("started")

@@ -303,7 +303,7 @@ class ProcessController:
         return api.OwnFiles(directory=str(self._directory / "work"), since=since)
 
     async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
-        if self._may_exist_in_taskd() or (files := await self.locate_own_files()) is None:
+        if self._task_dir.exists() or (files := await self.locate_own_files()) is None:
             return False
         await await_completion(asyncio.get_running_loop().run_in_executor(None, copy_to_task, directory, paths, files))
         return True

@@ -56,11 +56,11 @@ from swarmbus.kit.model.workloads.persistent_paths import (
     is_covered,
 )
 from swarmbus.kit.model.workloads.written_files import (
-    DISABLE_COPY,
     PATHS_MAX,
     FileMove,
     WrittenFiles,
     WrittenPath,
+    is_copy_disabled,
     read_move,
 )
 from swarmbus.kit.runtime.clock import Clock
@@ -70,10 +70,11 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.threads import await_completion
 
 FIRST_DELAY_S: Final = 2.0
-DELAY_MAX_S: Final = 60.0
+DELAY_MAX_S: Final = 10.0
 """The delay between the searches in a running task doubles up to this limit."""
 SEARCH_SHARE: Final = 0.005
 """Those searches take at most this fraction of the time."""
+STOP_TIMEOUT_S: Final = 60.0
 EXPIRY_INTERVAL_S: Final = 3600.0
 _DATABASE_IN_USE: Final = "waiting for the slot's other task, which has the database, to stop"
 _PATH_LENGTH_MAX: Final = 300
@@ -94,6 +95,7 @@ def describe_task(task: Task, spec: SpecVersion, retained_at: float = 0.0) -> Re
         id=task.id,
         stack=spec.annotations.labels.get(STACK_LABEL, ""),
         service_name=spec.annotations.name,
+        slot=task.slot,
         retained_at=retained_at,
         expires_at=retained_at and retained_at + RETAINED_S,
         has_host_access=bool(HOST_ACCESS_ONLY.describe(ServiceSpec(annotations=spec.annotations, task=spec.task))),
@@ -188,6 +190,7 @@ class FileKeeper:
 
     async def _watch(self, entry: ManagedTask) -> None:
         if entry.inherited is not None:
+            await self.search(entry)  # The scheduler needs the database in every heartbeat.
             async with self._store_lock:
                 if record := self.store.records.get(entry.inherited.id):
                     with suppress(OSError):
@@ -330,7 +333,7 @@ class FileKeeper:
     async def _inherit(self, entry: ManagedTask) -> None:
         """Copy the database of the slot's previous task to a new task. Raises Temporary."""
         controller: object = entry.controller
-        is_disabled = f"{DISABLE_COPY}=1" in entry.spec.task.container.env
+        is_disabled = is_copy_disabled(entry.spec.task)
         if is_disabled or entry.task.desired_state is not TaskState.RUNNING or entry.inherited is not None:
             return
         if not isinstance(controller, api.SupportsFileImport):
@@ -395,7 +398,7 @@ class FileKeeper:
         for each in (each for each in writers if not each.machine.status.state.terminal):
             self._tasks.restart(each, "the application's files are moving")
         try:
-            async with asyncio.timeout(DELAY_MAX_S):
+            async with asyncio.timeout(STOP_TIMEOUT_S):
                 for each in writers:
                     while not each.machine.status.state.terminal and not each.is_being_removed:
                         await each.changed.wait()

@@ -100,7 +100,9 @@ class FileSearch:
                 summary.prefix.startswith(x) and status.st_mtime < at for x, at in self._collected.items()
             )
             is_generated |= name.startswith(".") and size == len(head) and head.isspace()  # As from `echo > .env`.
-            summary.add_written(name, size, has_database=rules.is_database(name, head), is_generated=is_generated)
+            summary.add_written(
+                name, size, status.st_size, has_database=rules.is_database(name, head), is_generated=is_generated
+            )
             if head.startswith(rules.SQLITE_HEADER):
                 self.sqlite_files.append(summary.prefix + name)
 

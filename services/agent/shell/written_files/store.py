@@ -127,7 +127,9 @@ class RetainedFileStore:
             open_directory(top, posixpath.dirname(path) if name else path, creates=True) as new,
         ):
             size = sum(copy_tree(old, each, new) for each in (list_with_journals(name) if name else os.listdir(old)))
-        written = WrittenPath(path=path, is_file=not (top / path.lstrip("/")).is_dir(), content_bytes=content_bytes)
+        written = WrittenPath(
+            path=path, is_file=not (top / path.lstrip("/")).is_dir(), content_bytes=content_bytes, size_bytes=size
+        )
         files = replace(record.files, paths=(*record.files.paths, written), superseded=(*record.files.superseded, path))
         self.save(record := replace(record, files=files, disk_bytes=record.disk_bytes + size))
         return record

@@ -64,33 +64,29 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
     if context.task_reports is None:
         return
     results = list(context.task_reports.databases.list_results(service))
-    own = [x for _, x in context.task_reports.databases.list_files(service) if x.service_name == service.name]
+    reported = context.task_reports.databases.list_files(service)
+    own = [files.mark_superseded(x, service) for _, x in reported if x.service_name == service.name]
     if any(each.missing_paths for each in own) and _has_declined_volume(context, own[0].stack):
         own = [each for each in own if any(path.has_database for path in each.paths)]
     written = [path for each in own if not each.retained_at for path in each.missing_paths]
     issue = partial(build_service_issue, "service", service, WARN)
     if paths := sorted({path for _, found in results for path in found})[:WARNINGS_MAX]:
-        text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume, where it is lost"
-        since = min(task.meta.created_at for task, _ in results)
+        text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume"
+        text += ", so a task on another node would start without it"
         databases = [path for each in own for path in each.paths if path.has_database]
         remedy = files.suggest_volume(
             service.spec, (*written, *(databases or (files.WrittenPath(path=x) for x in paths)))
         )
         for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(HealthPart))):
             remedy = suggest(advice, "; to use SQLite instead, ", remedy)
-        yield issue(text, "unsaved-database", since=since, remedy=remedy)
+        yield issue(text, "unsaved-database", remedy=remedy)
     if others := [each for each in written if each.path not in paths]:
         text = f"service {service.name} wrote {files.format_paths(others)} outside a volume, so a new task lacks that"
         yield issue(text, "unsaved-files", remedy=files.suggest_volume(service.spec, written))
     retained = [each for each in own if each.expires_at and each.missing_paths]
     if retained and not is_unscheduled_job(service.spec):
         remedy = suggest("to bring them back on a volume, run ", files.suggest_restore(retained))
-        yield issue(
-            files.describe_retained(retained),
-            "retained-files",
-            since=min(x.retained_at for x in retained),
-            remedy=remedy,
-        )
+        yield issue(files.describe_retained(retained), "retained-files", remedy=remedy)
     if losses := files.describe_losses(each for each in own if each.retained_at):
         yield issue(losses[0], "lost-files", remedy=suggest("see ", swarmctl("app files ls -a", own[0].stack)))
 

@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
 from swarmbus.dispatcher.core.metrics.traffic import TrafficHistory
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
+from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.host_usage import TaskUsage
 from swarmbus.kit.messages.routes import (
@@ -64,6 +65,7 @@ class ReportIntake:
         self.recorder = HistoryRecorder(state, history, self.get_node_services)
         self.traffic = TrafficHistory()
         self.task_reports = TaskReports(state)
+        planning.loop(Scheduler).state.locate_databases = self.task_reports.databases.locate_databases
         self.task_usage: dict[NodeId, TaskUsage] = {}
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
         """A cache of the services that have an unfinished task on each node."""

@@ -7,13 +7,13 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, HEARTBEAT_DATABASE_TASKS_MAX, UnsavedDatabases
-from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
-from swarmbus.kit.model.workloads.written_files import PATHS_MAX, WrittenFiles
+from swarmbus.kit.model.workloads.written_files import PATHS_MAX, WrittenFiles, is_copy_disabled, mark_superseded
 from swarmbus.kit.state.state import StoreState
 
 
@@ -44,6 +44,21 @@ class UnsavedDatabaseReports:
                 task = self._state.tasks.get(TaskId(files.id))
                 if files.retained_at or (task is not None and task.node_id == node and not task.status.state.terminal):
                     yield node, files
+
+    def locate_databases(self, service_id: ServiceId) -> dict[int, NodeId]:
+        """Return the node of each slot's latest database outside a volume. Only a task on that node inherits it."""
+        service = self._state.services.get(service_id) if self._files else None
+        if service is None or not is_app_process(service.spec) or is_copy_disabled(service.spec.task):
+            return {}
+        stack = service.spec.annotations.labels.get(STACK_LABEL, "")
+        found = (
+            (not files.retained_at, files.retained_at, files.slot, node)
+            for node, by_stack in self._files.items()
+            for files in by_stack.get(stack, ())
+            if files.service_name == service.name and files.is_restorable
+            if mark_superseded(files, service).missing_databases
+        )
+        return {slot: node for _, _, slot, node in sorted(found)}
 
     def list_results(self, service: Service) -> Iterator[tuple[Task, tuple[str, ...]]]:
         """Yield the databases of the running tasks, and of the finished tasks of the service's current version."""

@@ -210,6 +210,7 @@ def _find_task_to_move(
         and task.status.state is TaskState.RUNNING
         and not is_rebalancing(view, task.service_id, task.slot)
         and not _holds_lease(view, task)
+        and task.slot not in scheduler.locate_databases(task.service_id)
         and find_pinned_node(view, view.services[task.service_id], task.slot) is None
         and all(each.mount.read_only for each in list_task_directories(view, task))
     ]

@@ -189,7 +189,8 @@ class SchedulingPass:
     def _place_tasks(self, group: SchedulingGroup, tasks: Sequence[Task], within: Bits) -> Sequence[Placement]:
         """Place tasks in order. A service that wakes prefers its last node, which already has its image."""
         has_record = DIRECTORIES.find(self._view, group.name.lower()) is not None
-        if (has_record or len(tasks) == 1) and any(list_task_directories(self._view, task) for task in tasks):
+        has_mounts = (has_record or len(tasks) == 1) and any(list_task_directories(self._view, task) for task in tasks)
+        if has_mounts or self._scheduler.locate_databases(group.service):
             return list(place_near_directories(self._scheduler, self._view, tasks, self.now, within))
         ids = [task.id for task in tasks]
         reservations, last_node = self._scheduler.reservations, _find_node_before_sleep(self._view, group.service)
@@ -267,18 +268,19 @@ class SchedulingPass:
 def place_near_directories(
     scheduler: SchedulerState, view: PlannerView, tasks: Sequence[Task], now: float, within: Bits
 ) -> Iterator[Placement]:
-    """Place each task on the node that last had its bind mounts, or else on the next node that may have them.
+    """Place a service's tasks on the nodes that last had their databases or bind mounts, or else on the next ones.
 
     When every suitable node has rejected a slot's task, the search starts again.
     """
-    place = scheduler.reservations.place_tasks
+    place, databases = scheduler.reservations.place_tasks, scheduler.locate_databases(tasks[0].service_id)
     for task in tasks:
         group = scheduler.get_task_group(view, group_key(task))
         assert group is not None, "a template is retained while a task refers to it"
         last = _to_bits(scheduler, (each.use.node_id for each in list_task_directories(view, task)))
         tried = scheduler.tried_nodes.get(group.key, {}).get(task.slot, set())
         untried = ~_to_bits(scheduler, tried)
-        for rows in (last & untried, untried, last, ~untried):
+        database = _to_bits(scheduler, [databases[task.slot]] if task.slot in databases else ())
+        for rows in (database, last & untried, untried, last, ~untried):
             if rows and (placed := place(group, (task.id,), now, within & rows)):
                 break
         else:

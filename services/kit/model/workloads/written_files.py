@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest, swarmctl
@@ -20,6 +21,7 @@ from swarmbus.kit.model.workloads.persistent_paths import (
     find_app_directory,
     format_entry,
     format_set_command,
+    is_covered,
     list_persistent_paths,
 )
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
@@ -41,6 +43,7 @@ class WrittenPath(Value, frozen=True, kw_only=True):
     has_database: bool = False
     content_bytes: int = 0
     """The size without the padding of small databases, which would make an empty one as large as one with rows."""
+    size_bytes: int = 0
     is_scratch: bool = False
     """Whether it has only logs or temporary files. The node keeps those, but they don't count as content."""
 
@@ -52,6 +55,7 @@ class WrittenFiles(Value, frozen=True, kw_only=True):
     """The task's ID, or a new one for the files that a move replaced on a volume."""
     stack: str = ""
     service_name: str = ""
+    slot: int = 0
     paths: tuple[WrittenPath, ...] = ()
     retained_at: float = 0.0
     """0 while the task runs."""
@@ -79,6 +83,10 @@ class WrittenFiles(Value, frozen=True, kw_only=True):
     def missing_paths(self) -> list[WrittenPath]:
         """The paths with content that no move has handled."""
         return [each for each in self.paths if each.content_bytes and each.path not in self.superseded]
+
+    @property
+    def missing_databases(self) -> list[WrittenPath]:
+        return [each for each in self.missing_paths if each.has_database]
 
 
 class FileMove(Value, frozen=True, kw_only=True):
@@ -115,6 +123,19 @@ def find_entry(task: TaskSpec, written: WrittenPath) -> str:
         return "" if written.is_file else format_entry(written.path, is_file=False)
     relative = posixpath.relpath(f"/{written.path}", f"/{find_app_directory(task)}")
     return "" if relative.startswith("../") else format_entry(relative, is_file=written.is_file)
+
+
+def is_copy_disabled(task: TaskSpec) -> bool:
+    return f"{DISABLE_COPY}=1" in task.container.env
+
+
+def mark_superseded(files: WrittenFiles, service: Service) -> WrittenFiles:
+    """Mark the retained databases that their service now has on a volume, which may be on another node."""
+    task, entries = service.spec.task, list_persistent_paths(service.spec)
+    if not entries or files.retained_at <= service.meta.created_at or files.id in read_move(task).sources:
+        return files
+    paths = (x.path for x in files.missing_databases if (entry := find_entry(task, x)) and is_covered(entry, entries))
+    return replace(files, superseded=(*files.superseded, *paths))
 
 
 def get_restored_directory(path: str) -> str:
@@ -157,6 +178,5 @@ def describe_losses(found: Iterable[WrittenFiles]) -> list[str]:
 
 
 def suggest_restore(retained: Sequence[WrittenFiles]) -> Remedy:
-    """Return the command. With an ID, even an empty database would replace the one in use."""
-    has_id = len(retained) == 1 and not retained[0].database_bytes
-    return swarmctl("app files restore", *([retained[0].id] if has_id else ()), "-a", retained[0].stack)
+    """Return the command. With an ID, even an empty file would replace the one in use."""
+    return swarmctl("app files restore", "-a", retained[0].stack)

@@ -11,6 +11,7 @@ from swarmbus.cli.framework.parser import CommandParser, UsageError, add_list_ou
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.data.restore import restore_files
 from swarmbus.features.applications.workflows.data.written_files import TaskFiles, fetch_files
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.workloads.written_files import format_paths
 from swarmbus.operations.stacks import list_app_processes
@@ -41,9 +42,14 @@ def _add_arguments(parser: CommandParser) -> None:
 async def _run(context: Context, flags: argparse.Namespace) -> None:
     if flags.action == "ls" and flags.ids:
         raise UsageError(f"unexpected argument {flags.ids[0]!r}", "to name the application, use --app")
-    app = await resolve_app(context, flags)
+    try:
+        app = await resolve_app(context, flags)
+    except NotFound as error:
+        error.add_note("nodes keep a removed application's files for a week; to list or restore them, deploy it again")
+        raise
     if flags.action == "restore":
-        await restore_files(context, app, flags.ids, is_confirmed=flags.force)
+        if not await restore_files(context, app, flags.ids, is_confirmed=flags.force):
+            raise FailedPrecondition("the files on other nodes were not restored")
         return
     found = [x for x in reversed(await fetch_files(context, await list_app_processes(context, app))) if x.files.paths]
     nodes = await context.fetch_node_names()
@@ -53,7 +59,7 @@ async def _run(context: Context, flags: argparse.Namespace) -> None:
             each.files.service_name,
             nodes.get(each.node, each.node),
             _format_status(each),
-            str(each.files.content_bytes),
+            str(sum(max(x.size_bytes, x.content_bytes) for x in each.files.paths)),
             format_paths(each.files.paths),
         )
         for each in found

@@ -44,6 +44,7 @@ from swarmbus.kit.model.workloads.written_files import (
     FileMove,
     format_paths,
     get_restored_directory,
+    mark_superseded,
     read_move,
     with_move,
 )
@@ -82,6 +83,10 @@ async def protect_files(
     databases = [] if variables.values.get(DISABLE_COPY) == "1" else [each for each in endangered if each.databases]
     carry = await _Planner(context, plan, processes, running, may_drop=options.drops_settings).plan(databases)
     if carry is None:
+        specs = {each.name: each.spec for each in plan.steps if each.spec}
+        planned = {each.name: replace(each, spec=specs[each.name]) for each in processes if each.name in specs}
+        own = (each.files for each in found if each.files.service_name in planned)
+        file_moves.report_superseded(context, found, [mark_superseded(x, planned[x.service_name]) for x in own])
         if is_dry_run and (paths := [path for each in endangered for path in each.files.missing_paths]):
             note(f"warning: the new tasks start without {format_paths(paths)}; the node keeps those files for a week")
         elif not options.wait:

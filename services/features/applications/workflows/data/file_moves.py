@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -28,7 +28,7 @@ from swarmbus.kit.model.states import Availability, FailureAction, NodeState, Ta
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, get_entry_path
-from swarmbus.kit.model.workloads.written_files import FileMove, format_paths, with_move
+from swarmbus.kit.model.workloads.written_files import FileMove, WrittenFiles, format_paths, with_move
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 
@@ -39,9 +39,13 @@ POLL_S: Final = 0.25
 _VERSIONS_MAX: Final = 3
 
 
+def list_volume_names(app: str, entries: Sequence[str]) -> set[str]:
+    return {build_mount(app, get_entry_path(each) if each.startswith("/") else "").source for each in entries}
+
+
 async def list_volumes(context: Context, app: str, entries: Sequence[str]) -> dict[str, LocalVolume]:
     """Return the existing volumes of these entries, by name."""
-    names = {build_mount(app, get_entry_path(each) if each.startswith("/") else "").source for each in entries}
+    names = list_volume_names(app, entries)
     volumes = (each for each in await list_local_volumes(context.client) if each.kept)
     return {name: each for each in volumes if (name := get_volume_key(each.held).name) in names}
 
@@ -55,8 +59,12 @@ async def check_node(context: Context, node_id: NodeId, volumes: Mapping[str, Lo
         raise error
     if distant := [volume for volume, each in volumes.items() if each.node_id != node_id]:
         error = FailedPrecondition(f"the files are on node {name}, but volume {distant[0]} is on another node")
-        error.add_note(f"run `swarmctl volume mv {distant[0]} {name}`, and try again")
+        error.add_note(f"run `{format_volume_moves(distant, name)}`, and try again")
         raise error
+
+
+def format_volume_moves(volumes: Iterable[str], node: str) -> str:
+    return " && ".join(f"swarmctl volume mv {each} {node}" for each in volumes)
 
 
 async def move_files(
@@ -133,15 +141,21 @@ async def report_other_versions(
     context: Context, processes: Sequence[Service], before: Sequence[TaskFiles]
 ) -> list[TaskFiles]:
     """Report the versions that a move has replaced or left out, and return the current files."""
-    known, found = {x.files.id: x.files.superseded for x in before}, await fetch_files(context, processes)
-    lines = []
-    for files in (each.files for each in reversed(found)):
+    found = await fetch_files(context, [await context.client.services.get(each.id) for each in processes])
+    report_superseded(context, before, [each.files for each in found])
+    return found
+
+
+def report_superseded(context: Context, before: Sequence[TaskFiles], after: Sequence[WrittenFiles]) -> None:
+    known, lines = {x.files.id: x.files.superseded for x in before}, []
+    for files in reversed(after):
         new = set(files.superseded).difference(known.get(files.id, ()))
         if paths := [each for each in files.paths if each.path in new and each.content_bytes]:
             command = swarmctl("app files restore", files.id, "-a", files.stack)
-            lines.append(f"another version of {format_paths(paths)} is kept; to use it instead, run {command}")
+            lines.append(
+                f"another version of {format_paths(paths)} is kept; only if it should replace the one in use, run {command}"
+            )
     if lines[_VERSIONS_MAX:]:
         lines[_VERSIONS_MAX:] = ["`swarmctl app files ls` lists the smaller versions"]
     for line in lines:
         context.output.print_to_stderr(line)
-    return found

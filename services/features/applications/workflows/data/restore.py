@@ -25,10 +25,11 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
 
 
-async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_confirmed: bool = False) -> None:
+async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_confirmed: bool = False) -> bool:
     """Put retained files on the application's volumes, together with those that its running tasks have.
 
     The files that ``ids`` name replace other versions. Without IDs, the largest version of each file wins.
+    Return False if other nodes still have some of the files.
     """
     services = await list_app_processes(context, app)
     processes = await select_most_trusted(context, await list_lasting_processes(context, app))
@@ -46,6 +47,8 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
     entries, moves = _plan_moves(local, [each._replace(service=receiver) for each in retained], is_preferred=bool(ids))
     everything = parse_persistent_paths((*deployed, *entries))
     _check_databases([] if is_confirmed else running)
+    if not is_confirmed and not (ids and any(each.databases for each in retained)):
+        _check_distant_databases(app, running, [*local, *retained])
     await file_moves.check_node(context, node, await file_moves.list_volumes(context, app, everything))
     await file_moves.move_files(
         context, app, processes, everything, moves, node, stored=entries, is_confirmed=is_confirmed
@@ -54,7 +57,8 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
     after = {each.files.id: each for each in await file_moves.report_other_versions(context, services, found)}
     for source in retained:
         left = after.get(source.files.id, source).files
-        if not left.is_restorable or left == source.files:
+        is_unchanged = left.paths == source.files.paths and set(left.superseded) <= set(source.files.superseded)
+        if not left.is_restorable or is_unchanged:
             raise FailedPrecondition(
                 f"the node didn't restore {format_paths(source.files.paths)}: {left.service_name} had host access or "
                 f"secrets that {receiver.name} lacks, or the files have just expired"
@@ -63,7 +67,44 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
     places = sorted({moved[path.path] for each in retained for path in each.files.paths if path.path in moved})
     context.output.print_to_stderr(f"restored {', '.join(places)} of {app}; a volume keeps these paths from now on")
     stopped = {each.files.id for each in (*retained, *distant, *running)}
-    report_retained(context, [each for key, each in after.items() if key in stopped and not each.is_in_use])
+    rest = [each for key, each in after.items() if key in stopped and not each.is_in_use]
+    report_retained(context, [each for each in rest if each.node == node])
+    # A task that has just stopped may not be reported as retained yet.
+    rest = [x for x in (*distant, *running) if x.node != node and _has_more(x, ids, everything)]
+    await _report_distant(context, app, rest, ids, everything)
+    return not rest
+
+
+def _has_more(source: TaskFiles, ids: Sequence[str], entries: Sequence[str]) -> bool:
+    """Return whether files were requested, or include more than other versions of the volume's databases."""
+    paths = source.files.missing_paths
+    return source.files.id in ids or not all(
+        x.has_database and is_covered(source.find_entry(x), entries) for x in paths
+    )
+
+
+async def _report_distant(
+    context: Context, app: str, distant: Sequence[TaskFiles], ids: Sequence[str], entries: Sequence[str]
+) -> None:
+    for node in dict.fromkeys(each.node for each in distant):
+        name, own = (await context.fetch_node_names())[node], [x.files for x in distant if x.node == node]
+        moves = file_moves.format_volume_moves(sorted(file_moves.list_volume_names(app, entries)), name)
+        restore = " ".join(("swarmctl app files restore", *(x.id for x in own if x.id in ids), "-a", app))
+        paths = format_paths(path for each in own for path in each.missing_paths or each.paths)
+        context.output.print_to_stderr(f"warning: the restore is incomplete: node {name} has more files in {paths}")
+        context.output.print_to_stderr(f"  hint: to add them, run `{moves} && {restore}`")
+
+
+def _check_distant_databases(app: str, running: Sequence[TaskFiles], sources: Sequence[TaskFiles]) -> None:
+    """Raise FailedPrecondition if the application would leave a larger database behind on another node."""
+    for path in (path for each in running for path in each.databases):
+        versions = (x for each in sources for x in each.files.missing_databases if x.path == path.path)
+        if path.content_bytes > max((each.content_bytes for each in versions), default=0):
+            error = FailedPrecondition(
+                f"the files are on another node than the database in use, {format_paths([path])}, which has more data"
+            )
+            error.add_note(f"to move that database to a volume first, run `swarmctl app restart -a {app}`")
+            raise error
 
 
 async def list_absent_files(context: Context, app: str) -> list[str]:
@@ -133,7 +174,7 @@ def _plan_moves(
         assert source.service is not None, "the caller has chosen the service"
         move = moves.pop(source.service.name, FileMove())
         paths, is_container = dict(move.paths), source.service.spec.task.driver != "process"
-        for written in source.files.paths:
+        for written in (x for x in source.files.paths if is_preferred or x.path not in source.files.superseded):
             entry, deployed = source.find_entry(written), list_persistent_paths(source.service.spec)
             is_allowed = written.has_database or is_covered(entry, (*deployed, *added))
             if entry and is_allowed and entry.startswith("/") is is_container:

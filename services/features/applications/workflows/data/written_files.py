@@ -92,7 +92,10 @@ async def fetch_files(context: Context, services: Sequence[Service]) -> list[Tas
     limit = asyncio.Semaphore(SEARCHES_MAX)
 
     def describe(files: WrittenFiles, node: NodeId) -> TaskFiles:
-        return TaskFiles(files, node, by_name.get(files.service_name), tasks.get(files.id))
+        service = by_name.get(files.service_name)
+        return TaskFiles(
+            model.mark_superseded(files, service) if service else files, node, service, tasks.get(files.id)
+        )
 
     async def search(task: Task) -> None:
         node = task.node_id or NodeId("")
