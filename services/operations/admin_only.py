@@ -52,6 +52,12 @@ async def check_login_services(context: Context, stack: str, promoted: Iterable[
 
 async def list_volume_warnings(context: Context, spec: ServiceSpec, old: ServiceSpec | None = None) -> list[str]:
     """Return a warning for each volume that an operator could have changed, and that an admin-only service gains."""
+    return [each.describe() for each in await fetch_exposed_volumes(context, spec, old)]
+
+
+async def fetch_exposed_volumes(
+    context: Context, spec: ServiceSpec, old: ServiceSpec | None = None
+) -> list[ExposedVolume]:
     if not list_volume_sources(spec.task) or await context.get_role() is not UserRole.ADMIN:
         return []
     stack, name = (old or spec).annotations.labels.get(STACK_LABEL, ""), spec.annotations.name
@@ -59,8 +65,8 @@ async def list_volume_warnings(context: Context, spec: ServiceSpec, old: Service
     # The write reports its own errors. A leader of version 0.4.0 can't check an update of a service without a stack.
     with suppress(SwarmError):
         if (exposed := (await context.client.services.check_deployment(request)).exposed_volumes) is not None:
-            return [each.describe() for each in exposed]
-    guessed = [each.describe() for each in estimate_exposed_volumes(spec, old)]
+            return list(exposed)
+    guessed = list(estimate_exposed_volumes(spec, old))
     return guessed if guessed and await describe_operator_access(context, stack) else []
 
 

@@ -14,11 +14,13 @@ from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.security.app_sharing import is_unconfined
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.confinement import (
     CONFINED,
     CONFINEMENT_REQUIREMENTS,
@@ -27,6 +29,7 @@ from swarmbus.kit.model.workloads.confinement import (
 )
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.model.workloads.isolation import has_unset_isolation
+from swarmbus.operations.admin_only import fetch_exposed_volumes
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import DEFAULT, attach_to_network, build_default_network
@@ -39,9 +42,35 @@ async def confine_native_processes(context: Context, file: StackFile, existing: 
     if all(each.task.driver != "process" for each in file.services):
         return file
     file = with_confinement(file, existing, is_operator=await context.is_operator())
+    if not any(map(is_app_process, existing.values())):
+        file = await _confine_for_exposed_volumes(context, file, existing)
     errors.reject(
         problem for spec in file.services if is_confined(spec.task) for problem in find_confinement_conflicts(spec)
     )
+    return file
+
+
+async def _confine_for_exposed_volumes(
+    context: Context, file: StackFile, existing: Mapping[str, ServiceSpec]
+) -> StackFile:
+    """Confine a removed application again if operators have used its volumes, and if it can run that way."""
+    confined = with_confinement(file, existing, is_operator=True)
+    changed = [new for old, new in zip(file.services, confined.services, strict=True) if old != new]
+    if any(any(find_confinement_conflicts(each)) for each in changed):
+        return file
+    for spec in filter(is_app_process, changed):
+        # The leader can't check the real spec yet, because its image and its networks don't exist.
+        mounts = tuple(x for x in find_local_volume_mounts(spec.task) if x.source.startswith(f"{file.name}_"))
+        probe = ServiceSpec(
+            annotations=Annotations(name=spec.annotations.name, labels={STACK_LABEL: file.name}),
+            task=TaskSpec(driver="process", container=ContainerSpec(command=("true",), mounts=mounts)),
+        )
+        names = [each.name for each in await fetch_exposed_volumes(context, probe) if each.is_known]
+        if names and not all(map(_describe_missing_support, await context.client.nodes.list())):
+            context.output.print_to_stderr(
+                f"{file.name} runs confined and is shared with its operators, because they had access to {names[0]}"
+            )
+            return confined
     return file
 
 

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
+from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.features.applications.workflows import sharing
+from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, load_stack
 from swarmbus.features.releases.interface.rollout import DeploymentObserver
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.objects import HeldVolume, LocalVolume
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
 from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.state.transaction import create
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images.push import build_image_store_spec
 from swarmbus.operations.variables_record import fetch_variables, store_changes
+from tests.shell.applications.test_app_releases import deploy as deploy_processes
+from tests.shell.applications.test_app_releases import process
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.shell.releases.test_rollback_permissions import with_label
 from tests.shell.releases.test_stack_rollback import deploy, roll_back
+from tests.support.waiting import eventually
 
 __all__ = ["run"]
 
@@ -137,6 +145,74 @@ def test_sharing_changes_nothing_when_operators_cannot_have_setting(
         with pytest.raises(FailedPrecondition, match=f"cannot share blog: .*{reason}"):
             await share(blog)
         assert (blog.spec("web"), set(blog.state.networks), await blog.outcomes()) == before
+
+    run(test)
+
+
+@pytest.mark.usefixtures("capable_nodes")
+def test_rollback_after_sharing_skips_releases_of_same_build(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.client.services.create(build_image_store_spec())
+        for version in 1, 1, 2, 2:
+            await deploy_app(blog, version)
+        await share(blog)
+        await roll_back(blog)
+        assert blog.images()["web"] == name_image(1)
+        with pytest.raises(NotFound):
+            await roll_back(blog)
+
+    run(test)
+
+
+def test_operator_deployment_is_denied_before_build_when_unshared(
+    run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = render(web={"x-driver": "process", "command": "./run", "build": "."})
+
+    async def test(blog: Blog) -> None:
+        await deploy_app(blog)
+        file = await load_stack(
+            create_deployment(blog).context, [(str(tmp_path / "stack.yaml"), text)], DeployOptions(name="blog")
+        )
+        monkeypatch.delattr("swarmbus.features.releases.workflows.deploying.deployment.package_apps")
+        with acting_as("ana"), pytest.raises(PermissionDenied, match="swarmctl app share blog"):
+            await create_deployment(blog).run(file)
+
+    run(test)
+
+
+@pytest.mark.usefixtures("capable_nodes")
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_removed_application_with_volume_is_confined_again_when_shared(run: Any, is_shared: bool) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy_app(blog, 1, {"volumes": {"data": {}}}, volumes=["data:/data"])
+        blog.swarm.write(create(LocalVolume(id="v", node_id=min(blog.state.nodes), held=HeldVolume(name="blog_data"))))
+        if is_shared:
+            await share(blog)
+            await eventually(lambda: VolumeExposure(blog.state).recorded)
+        await blog.client.services.remove("blog_web")
+        await deploy_app(blog, 2, {"volumes": {"data": {}}}, volumes=["data:/data"])
+        assert is_confined(blog.spec("web").task) is is_shared
+
+    run(test)
+
+
+def test_stopped_process_hint_names_app_scale(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy_app(blog)
+        assert "`swarmctl app scale -a blog web=1`" in await create_deployment(blog).describe_result(
+            "blog", as_lines=False
+        )
+
+    run(test)
+
+
+def test_promotion_rejects_stored_image_of_fake_driver(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy_processes(blog, process("v1"))
+        await deploy_processes(blog, process(name_image(1).replace(":4250/", ":4252/shop/"), 0), "staging")
+        with pytest.raises(FailedPrecondition, match="fake driver"):
+            await promote_app(create_deployment(blog), "staging", "blog")
 
     run(test)
 

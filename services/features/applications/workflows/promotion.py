@@ -35,7 +35,7 @@ async def promote_app(deployment: Deployment, source: str, target: str) -> None:
         error.add_note(f"deploy it once from its directory, with `swarmctl deploy --name {target}`")
         raise error
     await check_not_deploying(context, target)
-    build, release, is_trusted = await _fetch_build(context, source, target)
+    build, release, is_trusted = await _fetch_build(context, source, target, current)
     # A command from the variable belongs to its application, and not to the build.
     if is_own := await _runs_release_variable(context, source, build):
         del build[RELEASE]
@@ -63,9 +63,16 @@ async def promote_app(deployment: Deployment, source: str, target: str) -> None:
     )
 
 
-async def _fetch_build(context: Context, app: str, target: str) -> tuple[dict[str, ServiceSpec], ReleasePlan, bool]:
+async def _fetch_build(
+    context: Context, app: str, target: str, replaced: Processes
+) -> tuple[dict[str, ServiceSpec], ReleasePlan, bool]:
     """Return an application's processes, the release that promotes them, and whether only admins could write them."""
     live = {each.name: each.spec for each in await fetch_app_processes(context, app)}
+    # The leader doesn't check the fake driver's images, so an operator can name one of any stack.
+    has_real_driver = any(each.task.driver != "fake" for each in replaced.values())
+    for name, spec in live.items():
+        if spec.task.driver == "fake" and (has_real_driver or is_in_builtin_registry(spec.task.container.image)):
+            raise _build_source_error(app, f"{name} uses the fake driver, which runs no image")
     history = await context.client.releases.list(app)
     current = find_current_release(history)
     if current is None or current.state is not ReleaseState.SUCCEEDED:

@@ -12,6 +12,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress, describe_address
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.spec.field_differences import FieldDifference
 
@@ -45,6 +46,9 @@ def format_deploy_result(
     stopped = [each.name for each in services if each.spec.mode == Replicated(replicas=0)]
     if stopped and (len(stopped) == len(services) or any(each.service in stopped for each in addresses)):
         command = f"swarmctl service scale {' '.join(f'{each}=1' for each in stopped)}"
+        if all(is_app_process(each.spec) for each in services if each.name in stopped):
+            sizes = (each.removeprefix(f"{name}_") + "=1" for each in stopped)
+            command = f"swarmctl app scale -a {name} {' '.join(sizes)}"
         state = f"is deployed with 0 replicas of {', '.join(stopped)} (run `{command}`)"
         addresses = [each for each in addresses if each.service not in stopped]
     if ailing:

@@ -39,6 +39,7 @@ from swarmbus.features.releases.workflows.planning.access import hash_inputs
 from swarmbus.features.releases.workflows.planning.build import (
     Programs,
     build_and_push,
+    check_may_upload,
     package_apps,
     specs_for_plan,
     warn_about_files,
@@ -160,6 +161,7 @@ class Deployment:
         context, note, self.stack = self.context, self.context.output.print_to_stderr, file.name
         context.output.on_interrupt = "interrupted: no service was changed"
         file, end, planner = await prepare_deployment(context, file, self.options)
+        await check_may_upload(context, file)
         await warn_about_files(context, file.builds, is_app=app is not None)
         await self.check_is_current(file.name)
         earlier = await list_stack_services(context, file.name, with_retained=True)  # Databases are retained.

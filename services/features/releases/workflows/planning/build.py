@@ -21,12 +21,14 @@ from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax import image_names
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.docker_command import build_image
 from swarmbus.operations.images.platforms import choose_image_platform
 from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.build import ImageBuildOptions
+from swarmbus.spec.stack.file import StackFile
 
 
 class ImageArchive(Protocol):
@@ -93,6 +95,17 @@ async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpti
         await part.warn_about_files(context, builds, is_app)
 
 
+async def check_may_upload(context: Context, file: StackFile) -> None:
+    """Raise PermissionDenied if an operator deploys a source directory for a process that isn't confined."""
+    built = {name for name, build in file.builds.items() if build.folder is not None}
+    if (
+        any(x.annotations.name in built and not is_confined(x.task) for x in file.services)
+        and await context.is_operator()
+    ):
+        command = format_share_command(file.name)
+        raise PermissionDenied(f"only admins can deploy an unconfined native process: ask an admin to run {command}")
+
+
 @asynccontextmanager
 async def package_apps(
     context: Context,
@@ -138,11 +151,6 @@ async def build_and_push(
             folders.setdefault(build, []).append(service)
     images: dict[str, tuple[str, RegistryImage]] = {}
     for key, services in folders.items():
-        if not programs[key].stack and await context.is_operator():
-            command = format_share_command(specs[0].annotations.labels[STACK_LABEL])
-            raise PermissionDenied(
-                f"only admins can deploy an unconfined native process: ask an admin to run {command}"
-            )
         images |= dict.fromkeys(services, await _upload_app(context, programs[key], builds[services[0]].image))
     for options, services in users.items():
         names = [builds[service].image for service in services]

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmbus.client.images import with_image
 from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
 from swarmbus.features.releases.records import (
     REJECTION_S,
@@ -29,8 +30,11 @@ from swarmbus.features.releases.workflows.stack.versions import parse_image_vers
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachments import list_attachments
+from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.app_sharing import is_unconfined
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_domains import without_domains
@@ -41,6 +45,8 @@ from swarmbus.kit.model.workloads.completion import (
     get_permitted_completion,
     is_migration,
 )
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.operations.confinement import confine_stored_spec
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stacks import guess_stack_name
 
@@ -142,7 +148,8 @@ class TargetSearch:
             return await self._build_target(restored)
         for release in self._list_candidates(before=good.origin or good.restores or good.number):
             earlier = await self._build_target(release)
-            if _get_content(earlier.plan.specs, earlier.one_time) != _get_content(target.latest, earlier.one_time):
+            old, new = (_get_content(x, earlier.one_time, target.latest) for x in (earlier.plan.specs, target.latest))
+            if old != new:
                 return earlier
         return None
 
@@ -212,11 +219,26 @@ def _has_version(release: Release, version: str) -> bool:
     return any(version in (parse_image_version(image), split_image(image)[1]) for image in release.images.values())
 
 
-def _get_content(specs: Mapping[str, ServiceSpec], one_time: Container[str]) -> dict[str, object]:
+def _as_shared(spec: ServiceSpec, latest: ServiceSpec | None) -> ServiceSpec:
+    """Return an earlier spec without the differences that only ``app share`` has caused, for a comparison."""
+    if latest is None or not is_confined(latest.task):
+        return spec
+    if is_unconfined(spec) and STACK_LABEL in spec.annotations.labels:
+        spec = confine_stored_spec(spec, NetworkId(""))
+    image, digest = latest.task.container.image, split_image(spec.task.container.image)[2]
+    return (
+        with_image(spec, image, spec.task.placement.platforms) if digest and digest == split_image(image)[2] else spec
+    )
+
+
+def _get_content(
+    specs: Mapping[str, ServiceSpec], one_time: Container[str], latest: Mapping[str, ServiceSpec]
+) -> dict[str, object]:
     """Return the parts of these specs that a rollback restores."""
+    settable = {name: file_settable_spec(_as_shared(spec, latest.get(name))) for name, spec in specs.items()}
     return {
         name: (
-            file_settable_spec(spec).task if is_app_process(spec) else replace(file_settable_spec(spec), depends_on=()),
+            settable[name].task if is_app_process(spec) else replace(settable[name], depends_on=()),
             without_domains(spec).endpoint,
             spec.task.container.configs,
             [each.prefix for each in list_attachments(spec) if each.is_declared],
