@@ -22,12 +22,14 @@ pytestmark = [
 ]
 COUNTER = """\
 #!/usr/bin/python3
-import sqlite3, sys, time
+import os, sqlite3, time
 db = sqlite3.connect("count.db", isolation_level=None)
 db.executescript("pragma journal_mode=wal; create table if not exists rows(x)")
-while True:
+print("opened", flush=True)
+while not os.path.exists("crash.pid"):
     print("committed", db.execute("insert into rows values (1)").lastrowid, flush=True)
     time.sleep(0.05)  # sleep: the interval between writes
+os._exit(1)
 """
 CONTAINER_STACK = (
     f"services:\n  web: {{image: '{IMAGE}', user: worker, working_dir: /data, stop_signal: SIGKILL,\n"
@@ -63,6 +65,10 @@ def test_restart_loses_no_committed_row_on_two_nodes(tmp_path: Path) -> None:
         app = App(swarm.leader(), create_app(tmp_path, "worker: ./count\nclock: sleep 1000\n"))
         app.swarmctl(*DEPLOY)
         wait_until(lambda: "committed" in app.swarmctl("logs", "shop_worker").stdout, "a row")
+        wait_until(lambda: "count.db" in app.swarmctl("why", "shop").stdout, "the heartbeat")
+        app.swarmctl("service", "update", "--force", "--update-order=start-first", "shop_worker")
+        run_swarmctl("-s", swarm.leader().control_socket, "exec", "shop_worker", "touch", "crash.pid")
+        wait_until(lambda: app.swarmctl("logs", "shop_worker").stdout.count("opened") >= 3, "the restart")
         assert "moving count.db" in app.swarmctl("app", "restart", "--stable=1s").stderr
         rows = re.findall(r"committed (\d+)", app.swarmctl("logs", "shop_worker").stdout)
         assert len(rows) == len(set(rows))

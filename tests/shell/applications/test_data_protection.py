@@ -14,7 +14,7 @@ from swarmbus.cli.swarmctl import main
 from swarmbus.dispatcher.core.health.task_reports import find_unsaved_database_issues
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
-from swarmbus.features.applications.workflows.data import file_moves, written_files
+from swarmbus.features.applications.workflows.data import file_moves, restore, written_files
 from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
@@ -22,6 +22,7 @@ from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.features.releases.workflows.rollback import rollback
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import WrittenFiles, read_move
@@ -202,3 +203,18 @@ def test_setup_does_not_approve_host_from_spec_of_operator(
     stack = StackState("shop", {"shop_web": current}, read_variables())
     with_client(lambda client: app_setup._apply(Context(client, Output()), app, stack, DeployOptions(), [item], 0))
     assert read_variables().unapproved == ({"HOSTS"} if is_confined else set())
+
+
+def test_restore_never_leaves_larger_database_on_other_node(
+    started: AsyncMock, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    report_written(monkeypatch, replace(DATABASE_DIRECTORY, content_bytes=5))
+    service = with_client(lambda client: client.services.get("shop_web"))
+    (live,) = asyncio.run(written_files.fetch_files(Mock(), [service]))
+    files = replace(live.files, id="t0", paths=(DATABASE_DIRECTORY,), retained_at=1, expires_at=2)
+    monkeypatch.setattr(
+        restore, "fetch_files", AsyncMock(return_value=[live._replace(files=files, node=NodeId("n2")), live])
+    )
+    monkeypatch.setattr(restore, "_choose_receiver", AsyncMock(return_value=service))
+    assert (main(["app", "files", "restore", "-a", "shop"]), started.called) == (1, False)
+    assert "which has more data" in capsys.readouterr().err
