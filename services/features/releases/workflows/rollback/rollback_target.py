@@ -148,8 +148,8 @@ class TargetSearch:
             return await self._build_target(restored)
         for release in self._list_candidates(before=good.origin or good.restores or good.number):
             earlier = await self._build_target(release)
-            old, new = (_get_content(x, earlier.one_time, target.latest) for x in (earlier.plan.specs, target.latest))
-            if old != new:
+            then, now = (_get_content(x, earlier.one_time, target.latest) for x in (earlier.plan.specs, target.latest))
+            if then != now:
                 return earlier
         return None
 
