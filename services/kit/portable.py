@@ -24,6 +24,7 @@ from typing import Any
 F_SETPIPE_SZ: int = getattr(fcntl, "F_SETPIPE_SZ", 1031)
 O_PATH: int = getattr(os, "O_PATH", 0o10000000)
 SEEK_DATA: int = getattr(os, "SEEK_DATA", 3)
+SEEK_HOLE: int = getattr(os, "SEEK_HOLE", 4)
 SO_PEERCRED: int = getattr(socket, "SO_PEERCRED", 17)
 SO_REUSEPORT: int = getattr(socket, "SO_REUSEPORT", 15)
 TCP_NOTSENT_LOWAT: int = getattr(socket, "TCP_NOTSENT_LOWAT", 25)

@@ -16,6 +16,7 @@ from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.persistent_paths import LINKED_VOLUME
+from swarmbus.kit.portable import SEEK_DATA, SEEK_HOLE
 from swarmbus.kit.runtime.files import sync_file_system
 
 DEPTH_MAX: Final = 64
@@ -149,12 +150,12 @@ def read_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     descriptor, offset = file.fileno(), 0
     while True:
         try:
-            offset = os.lseek(descriptor, offset, os.SEEK_DATA)
+            offset = os.lseek(descriptor, offset, SEEK_DATA)
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return
             raise
-        size = min(_CHUNK_BYTES, os.lseek(descriptor, offset, os.SEEK_HOLE) - offset)
+        size = min(_CHUNK_BYTES, os.lseek(descriptor, offset, SEEK_HOLE) - offset)
         yield offset, os.pread(descriptor, size, offset)
         offset += size
 
