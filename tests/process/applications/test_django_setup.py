@@ -91,6 +91,7 @@ def check_setup(shell: Shell, app: Path) -> None:
     assert "creating database" not in listed
     assert listed.split()[-5:] == ["swarmctl", "deploy", "--setup", "--timeout", "20s"]
     assert "<h1>Notes" in read_page(run("swarmctl deploy --setup"))
+    assert "PERSISTENT_PATHS" not in run("swarmctl env ls notes")
     run("swarmctl run notes -- python manage.py add_note 'Buy oat milk'")
     run("sed -i 's/<h1>Notes/<h1>My notes/' notes/templates/notes/index.html")
     redeployed = run("swarmctl deploy")

@@ -231,7 +231,8 @@ def test_rejected_deployment_changes_nothing(
 
         def list_specs() -> list[object]:
             kinds = (admin.services, admin.secrets, admin.configs, admin.networks)
-            return [each.spec for kind in kinds for each in kind.list()]
+            # Another test's preview can expire meanwhile.
+            return [each.spec for kind in kinds for each in kind.list() if not each.name.startswith("pr-")]
 
         deploy(user, 1)
         before = list_specs()

@@ -99,7 +99,7 @@ def test_edits_become_one_release_whose_rollback_is_shown(cluster: Site, browser
         expect(page.locator("#variables-message")).to_contain_text("Another change affected RELEASE_COMMAND")
         click(page, "Review 1 change…")
         click(page, "Save and restart")
-        expect(page.locator("#variables-release")).to_contain_text("4 failed and was rolled back", timeout=LONG_MS)
+        expect(page.locator("#variables-release")).to_contain_text("5 failed and was rolled back", timeout=LONG_MS)
         expect(page.locator("#variables-release")).to_contain_text("<b>broken</b>")
         expect(page.locator("#variable-BROKEN")).to_have_count(0)
         check_layout(page, tmp_path / "rollback")

@@ -9,7 +9,7 @@ from swarmbus.cli.framework.command_registry import CommandExtension
 
 
 async def _check_databases(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.applications.workflows.data.drain_check import check_drain  # noqa: PLC0415 - slow to import
+    from swarmbus.features.applications.workflows.drain_check import check_drain  # noqa: PLC0415 - slow to import
 
     if "nodes" in flags:
         await check_drain(context, flags.nodes, is_confirmed=flags.force)

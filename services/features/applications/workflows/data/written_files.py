@@ -130,11 +130,17 @@ async def _query(context: Context, task: Task, command: tuple[str, ...]) -> byte
     return b""
 
 
+def _needs_volume(path: model.WrittenPath) -> bool:
+    """SQLite creates an empty file when it connects, as in an application that still lacks its database server."""
+    is_unused = path.is_file and not path.content_bytes and path.path.endswith((".db", ".sqlite", ".sqlite3"))
+    return not path.is_scratch and not is_unused
+
+
 def list_entries(found: Sequence[TaskFiles]) -> list[str]:
     """Return as many entries for these files as ``PERSISTENT_PATHS`` can still take."""
     used = {entry for each in found if each.service for entry in list_persistent_paths(each.service.spec)}
     entries = dict.fromkeys(
-        entry for x in found for path in x.files.paths if not path.is_scratch and (entry := x.find_entry(path))
+        entry for x in found for path in x.files.paths if _needs_volume(path) and (entry := x.find_entry(path))
     )
     return list(entries)[: max(0, ADDED_ENTRIES_MAX - len(used))]
 
