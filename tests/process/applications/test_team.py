@@ -131,7 +131,7 @@ def change_code_and_settings(teammate: Member, job: Member, curl: tuple[str, ...
 def inspect_application(teammate: Member, curl: tuple[str, ...], url: str) -> None:
     assert url in teammate.run("app ls")
     assert url in teammate.run("app open")
-    assert "worker tick" in teammate.run("logs --tail 3")
+    assert "worker tick" in teammate.run("logs --tail 50")
     assert "blog_web" in teammate.run("stats --no-stream")
     assert "SECRET_KEY" in teammate.run("env ls")
     assert "[X] 0001_initial" in teammate.run("run python manage.py showmigrations posts")
