@@ -128,6 +128,9 @@ class Nodes:
             for flow in list(node.ports.connections.flows):
                 flow.abort()
         for node in nodes * 5:  # idle mesh connections close after the peer has closed its side
+            # A closed listener keeps a spare connection that hasn't served a client yet.
+            for peer in list(node.ports.connections.mesh._peers.values()):
+                peer.discard_idle_connections()
             node.loop.turn(0.01)
         for node in nodes:
             assert not node.loop.faults

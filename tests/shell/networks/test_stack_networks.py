@@ -172,7 +172,11 @@ def test_connect_services_guide_example_works(
     assert main(["stack", "plan", "-c", "shop.yaml", "shop"]) == 0
     output = capsys.readouterr().out
     assert "runs on beta (1)" in output
-    assert [line.split()[:4] for line in output.splitlines() if "!" in line] == [["!", "shop_db", "is", "pinned"]]
+    assert [line.split()[:4] for line in output.splitlines() if "!" in line] == [
+        ["!", "new", "external", "secret"],
+        ["!", "new", "public", "port"],
+        ["!", "shop_db", "is", "pinned"],
+    ]
     assert main(["stack", "deploy", "-d", "-c", "shop.yaml", "shop"]) == 0
     assert drivers(served) == {"shop_default": "overlay"}
 
