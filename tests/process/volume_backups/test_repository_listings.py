@@ -70,3 +70,12 @@ def test_sftp_listing_accepts_pasted_key_and_reports_cause_of_failure(tmp_path: 
         assert read_listing(key.strip()) == read_listing(key.replace("\n", "\r\n")) == Listing()
         assert read_listing((nas.directory / "host").read_text()).failure is ListingFailure.REJECTED_CREDENTIALS
     assert read_listing(key).failure is ListingFailure.UNREACHABLE
+
+
+def test_sftp_listing_is_repeated_when_message_of_ssh_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "ssh").write_text(f"#!/bin/sh\necho >>{tmp_path}/attempts\nhead -c 1 >/dev/null\nexit 255\n")
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    listing = build_repository(tmp_path, "sftp://root@127.0.0.1:1/backups", {}).read_listing()
+    assert listing.failure is ListingFailure.UNREACHABLE
+    assert (tmp_path / "attempts").read_text().count("\n") == 3

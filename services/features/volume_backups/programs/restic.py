@@ -64,6 +64,7 @@ from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, write
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 _CERTIFICATE_DIRECTORIES: Final = ("/etc/ssl/certs", "/etc/pki/tls/certs")
+_SSH_ATTEMPTS_MAX: Final = 3
 SSH_KEY: Final = "SSH_KEY"
 KNOWN_HOSTS: Final = "SSH_KNOWN_HOSTS"
 CHECK_SAMPLE_SIZE: Final = "5%"
@@ -386,15 +387,22 @@ class ResticRepository:
 
     def read_listing(self) -> Listing:
         """Return the complete backups, or the cause of a failure. Writes nothing, and doesn't wait for an outage to end."""
-        process = ResticProcess(self._build_command((*_LIST, "--no-lock")), self._environment, None)
-        limit_s = min(self._stall_s, PROBE_STALL_S)
-        process.wait(limit_s, lambda _: not process.is_retrying and self._responds(limit_s))
+        for _ in range(_SSH_ATTEMPTS_MAX):
+            process = self._run_listing()
+            if not process.code or not process.lacks_ssh_message:
+                break
         if process.code:
             return Listing(
                 failure=process.classify_listing_failure(), message=str(self._explain_failure_to_open(process))
             )
         listing = self._parse_listing(process)
         return Listing(snapshots=tuple(listing.backups), is_partial=listing.is_partial)
+
+    def _run_listing(self) -> ResticProcess:
+        process = ResticProcess(self._build_command((*_LIST, "--no-lock")), self._environment, None)
+        limit_s = min(self._stall_s, PROBE_STALL_S)
+        process.wait(limit_s, lambda _: not process.is_retrying and self._responds(limit_s))
+        return process
 
     def is_snapshot_empty(self, snapshot: Snapshot) -> bool:
         statistics = parse_json_line(self.run("stats", "--json", "-q", snapshot.id))

@@ -56,6 +56,7 @@ _NOISE: Final = re.compile(
 )
 """Matches error output to omit from summaries: stack traces, usage hints, and messages caused by an interrupt."""
 _SSH_PREFIX: Final = "subprocess ssh: "
+_UNKNOWN_SSH_FAILURE: Final = "ssh could not connect or log in to the server"
 _INVALID_SSH_KEY: Final = re.compile(r'Load key "[^"]*": (error in libcrypto|invalid format)')
 _PASSWORD: Final = re.compile(r"(?<=://)[^/@\s]*:[^/@\s]*@")
 
@@ -146,6 +147,12 @@ class ResticProcess:
         # S3 also reports an unknown access key with "does not exist".
         return any(_MISSING.search(line) and not _REJECTED_LOGIN.search(line) for line in self.errors)
 
+    @property
+    def lacks_ssh_message(self) -> bool:
+        """Whether restic exited before it forwarded the reason that ssh failed."""
+        lines = list(self.errors)
+        return any("sftp session" in each for each in lines) and _explain_ssh_failure(lines) == [_UNKNOWN_SSH_FAILURE]
+
     def classify_listing_failure(self) -> ListingFailure:
         if self.is_repository_missing:
             return ListingFailure.NO_REPOSITORY
@@ -227,7 +234,7 @@ def _explain_ssh_failure(lines: list[str]) -> list[str]:
         return ["SSH_KEY is not a valid private key"]
     own = [x.removeprefix(_SSH_PREFIX) for x in lines if x.startswith(_SSH_PREFIX) and "Permanently added" not in x]
     if not own and any("file already closed" in each or "EOF" in each for each in lines):
-        return ["ssh could not connect or log in to the server"]
+        return [_UNKNOWN_SSH_FAILURE]
     return own or lines
 
 
