@@ -387,10 +387,9 @@ class ResticRepository:
 
     def read_listing(self) -> Listing:
         """Return the complete backups, or the cause of a failure. Writes nothing, and doesn't wait for an outage to end."""
-        for _ in range(_SSH_ATTEMPTS_MAX):
-            process = self._run_listing()
-            if not process.code or not process.lacks_ssh_message:
-                break
+        process, attempts = self._run_listing(), 1
+        while process.code and process.lacks_ssh_message and attempts < _SSH_ATTEMPTS_MAX:
+            process, attempts = self._run_listing(), attempts + 1
         if process.code:
             return Listing(
                 failure=process.classify_listing_failure(), message=str(self._explain_failure_to_open(process))
