@@ -170,7 +170,7 @@ def compute_lineage(task: Task, spec: TaskSpec, *, has_host_access: bool) -> str
 
 
 def select_inherited(records: Collection[RetainedRecord], lineage: str, links: Links) -> WrittenFiles | None:
-    """Return what a task starts with: the database of its slot's last task, and the files that its rows may refer to."""
+    """Return a task's initial files: the database of its slot's last task, and the files that its rows may refer to."""
     own = (x for x in records if x.lineage == lineage and x.files.database_bytes and x.files.expires_at)
     last = max(own, key=lambda each: each.files.retained_at, default=None)
     if last is None or last.moves or last.files.problem:

@@ -233,7 +233,7 @@ class FileKeeper:
         return tuple(_shorten(files, min(PATHS_MAX, _HEARTBEAT_PATHS_MAX // len(queue))) for _, files in queue)
 
     def list_databases(self) -> tuple[UnsavedDatabases, ...]:
-        """Return the SQLite files, which are all that a leader or a client of version 0.4.0 reads."""
+        """Return the SQLite files, because a leader or a client of version 0.4.0 reads no others."""
         found = (each for each in self._tasks.entries.values() if each.unsaved_databases)
         ordered = sorted(found, key=lambda each: each.task.desired_state)[:HEARTBEAT_DATABASE_TASKS_MAX]
         return tuple(UnsavedDatabases(task_id=each.task.id, paths=each.unsaved_databases) for each in ordered)
@@ -312,7 +312,7 @@ class FileKeeper:
         return [read_move(each.spec.task) for each in self._tasks.entries.values() if _awaits(each, source)]
 
     async def move_before_start(self, entry: ManagedTask) -> None:
-        """Carry out the move that a task's spec requests. Raises Temporary."""
+        """Run the move that a task's spec requests. Raises Temporary."""
         if entry.was_running or PROGRAM not in entry.spec.annotations.labels:
             return
         move, stack = read_move(entry.spec.task), entry.spec.annotations.labels.get(STACK_LABEL, "")
@@ -384,14 +384,16 @@ class FileKeeper:
         if not (sources := self._list_sources(entry, move)):
             return
         receiver = describe_task(entry.task, entry.spec, self._clock.wall())
-        places = {path: found for path, place in move.paths.items() if (found := await self._locate(entry, place))}
+        locations = {
+            path: found for path, location in move.paths.items() if (found := await self._locate(entry, location))
+        }
         writers = [x for x in self._tasks.entries.values() if x.task.id in sources or _shares_volume(x, entry)]
         await self._stop([each for each in writers if each is not entry])
         for source in sources:
             if (task := self._tasks.entries.get(TaskId(source))) is not None:
                 await self._keep(task)
             if source in self.store.records:
-                await _run_to_end(partial(self.store.move, source, move, places, receiver))
+                await _run_to_end(partial(self.store.move, source, move, locations, receiver))
         self._log.info("moved files to volume", task=entry.task.id, sources=",".join(sources))
 
     async def _stop(self, writers: Collection[ManagedTask]) -> None:
@@ -405,10 +407,10 @@ class FileKeeper:
         except TimeoutError:
             raise Blocked("waiting for the application's other tasks to stop, to move their files") from None
 
-    async def _locate(self, entry: ManagedTask, place: str) -> Destination | None:
-        """Return where a path is on one of the task's own volumes for persistent paths."""
+    async def _locate(self, entry: ManagedTask, location: str) -> Destination | None:
+        """Return the location of a path on one of the task's own volumes for persistent paths."""
         task, stack = entry.spec.task, entry.spec.annotations.labels.get(STACK_LABEL, "")
-        path, driver = posixpath.join(f"/{LINKED_VOLUME}", place), self._tasks.get_driver(task.driver)
+        path, driver = posixpath.join(f"/{LINKED_VOLUME}", location), self._tasks.get_driver(task.driver)
         for mount in task.container.mounts:
             is_own = mount.source in {build_mount(stack).source, build_mount(stack, mount.target).source}
             if is_own and mount.type is MountType.VOLUME and not mount.read_only and is_covered(path, [mount.target]):

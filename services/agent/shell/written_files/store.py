@@ -71,7 +71,7 @@ class RetainedFileStore:
         return path
 
     def keep(self, record: RetainedRecord, source: str, paths: Iterable[str]) -> None:
-        """Add the paths of an exited task's directory to a record's files. One that fails doesn't stop the others."""
+        """Add the paths of an exited task's directory to a record's files. A failed path doesn't stop the others."""
         top, size, failure = self._create_tree(record), record.disk_bytes, None
         for parent, name in map(posixpath.split, paths):
             try:
@@ -89,18 +89,18 @@ class RetainedFileStore:
         if failure:
             raise failure
 
-    def move(self, source: str, move: FileMove, places: Mapping[str, Destination], receiver: RetainedRecord) -> None:
+    def move(self, source: str, move: FileMove, locations: Mapping[str, Destination], receiver: RetainedRecord) -> None:
         """Merge a record's files into volumes. The versions that they replace get a record like ``receiver``."""
         record, top = self.records[source], self.locate(source)
         replaced = replace(receiver, lineage="", files=replace(receiver.files, id=f"replaced-{secrets.token_hex(5)}"))
         moved = []
-        for path, place in places.items():
-            merge = _merge_path(top, path, place, replaced.files.id, is_preferred=source in move.preferred)
+        for path, location in locations.items():
+            merge = _merge_path(top, path, location, replaced.files.id, is_preferred=source in move.preferred)
             if merge is not None and merge.is_complete:
                 moved.append(path)
             if merge is not None and merge.replaced_bytes:
-                replaced = self._keep_replaced(replaced, path, place, merge.replaced_bytes)
-        self.release(replace(record, moves=(*record.moves, move.id)), moved, places)
+                replaced = self._keep_replaced(replaced, path, location, merge.replaced_bytes)
+        self.release(replace(record, moves=(*record.moves, move.id)), moved, locations)
 
     def locate(self, source: str) -> Path:
         return self._directory / source / "files"
@@ -119,11 +119,11 @@ class RetainedFileStore:
                     remove_tree(f"/proc/self/fd/{directory}/{each}")
 
     def _keep_replaced(
-        self, record: RetainedRecord, path: str, place: Destination, content_bytes: int
+        self, record: RetainedRecord, path: str, location: Destination, content_bytes: int
     ) -> RetainedRecord:
-        (parent, name), top = posixpath.split(place.path), self._create_tree(record)
+        (parent, name), top = posixpath.split(location.path), self._create_tree(record)
         with (
-            open_directory(place.volume, f"{REPLACED}/{record.files.id}/{parent}") as old,
+            open_directory(location.volume, f"{REPLACED}/{record.files.id}/{parent}") as old,
             open_directory(top, posixpath.dirname(path) if name else path, creates=True) as new,
         ):
             size = sum(copy_tree(old, each, new) for each in (list_with_journals(name) if name else os.listdir(old)))
@@ -172,7 +172,7 @@ class RetainedFileStore:
 
 
 def _merge_path(
-    top: Path, path: str, place: Destination, replaced_id: str, *, is_preferred: bool
+    top: Path, path: str, location: Destination, replaced_id: str, *, is_preferred: bool
 ) -> VolumeMerge | None:
     """Return the finished merge, or None if the tree lacks the path."""
     parent, name = posixpath.split(path)
@@ -183,14 +183,14 @@ def _merge_path(
         return None
     if status is None:
         return None
-    with open_directory(top, parent) as source, open_directory(place.volume) as volume:
+    with open_directory(top, parent) as source, open_directory(location.volume) as volume:
         own = os.fstat(volume)
-        if place.keeps_owners and own.st_uid == 0:
+        if location.keeps_owners and own.st_uid == 0:
             set_owner(volume, (status.st_uid, status.st_gid))
-        owner = None if place.keeps_owners else (own.st_uid, own.st_gid)
+        owner = None if location.keeps_owners else (own.st_uid, own.st_gid)
         merge = VolumeMerge(volume, replaced_id, owner, is_preferred=is_preferred)
-        if place.path:
-            merge.merge_entry(source, name, posixpath.dirname(place.path))
+        if location.path:
+            merge.merge_entry(source, name, posixpath.dirname(location.path))
         else:
             with open_directory(source, name) as directory:
                 merge.merge_directory(directory, "")

@@ -83,7 +83,7 @@ def find_derivations(
     Version 0.4.0 stored no derivations, so a variable without one counts if it is just one of the site's ``addresses``.
     """
     settings, found = parse_settings(entries), {}
-    usual = [msgspec.structs.replace(each, template=template) for each in addresses for template in _TEMPLATES]
+    candidates = [msgspec.structs.replace(each, template=template) for each in addresses for template in _TEMPLATES]
     for name, value in entries.items():
         # An operator's derivation must not decide the value of a variable that an admin set.
         if name in settings.derived and (name in unapproved or format_derived_key(name) not in unapproved):
@@ -91,7 +91,7 @@ def find_derivations(
                 stored = msgspec.json.decode(settings.derived[name], type=Derivation)
                 if value in {stored.render(name, settings.domains), stored.render(name, ())}:
                     found[name] = stored
-        elif is_address_variable(name) and (same := [x for x in usual if x.render(name, ()) == value]):
+        elif is_address_variable(name) and (same := [x for x in candidates if x.render(name, ()) == value]):
             found[name] = same[0]
     return found
 

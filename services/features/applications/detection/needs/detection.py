@@ -45,7 +45,7 @@ _MIGRATION_TOOLS: Final = (
 
 
 def detect_needs(directory: Path, processes: Mapping[str, str], *, is_image: bool = False) -> AppNeeds:
-    """Return what an application declares, given the command of each process. Its source code isn't read."""
+    """Return an application's declared needs, given the command of each process. Its source code isn't read."""
     if processes and is_static_site(processes.values()):
         return AppNeeds()
     entered = re.match(r"cd (\w[\w/@-]*) && ", processes.get("web", ""))
@@ -74,7 +74,7 @@ def detect_needs(directory: Path, processes: Mapping[str, str], *, is_image: boo
 
 
 def _list_databases(packages: Mapping[str, str], names: Sequence[str]) -> Iterator[DatabaseNeed]:
-    """Yield the main database and Redis. One that has an alternative is optional, unless ``names`` has its address."""
+    """Yield the main database and Redis. A database with an alternative is optional, unless ``names`` has its address."""
     drivers = {kind: each for kind, pattern in _DRIVERS.items() for each in packages if re.fullmatch(pattern, each)}
     for kind in (each for index, each in enumerate(drivers) if not index or each is DatabaseKind.REDIS):
         variables = map_database_variables(kind, names)

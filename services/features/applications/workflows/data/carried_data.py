@@ -92,9 +92,9 @@ async def protect_files(
         elif not options.wait:
             report_retained(context, endangered)
         return replace(plan, steps=tuple(_keep_open_move(each, found) for each in plan.steps))
-    places = ", ".join(sorted({place for each in carry.moves.values() for place in each.paths.values()}))
+    locations = ", ".join(sorted({location for each in carry.moves.values() for location in each.paths.values()}))
     reason = ", because a new task would start with an empty database" if carry.added else ""
-    note(f"{'the release first moves' if is_dry_run else 'moving'} {places} to a volume{reason}")
+    note(f"{'the release first moves' if is_dry_run else 'moving'} {locations} to a volume{reason}")
     if is_dry_run:
         return plan
     await file_moves.move_files(
@@ -126,7 +126,7 @@ async def protect_files(
 
 
 def _keep_open_move(step: ReleaseStep, found: Sequence[TaskFiles]) -> ReleaseStep:
-    """Return the step with the service's request for a move, if the node hasn't carried that out yet."""
+    """Return the step with the service's request for a move, if the node hasn't finished it yet."""
     if step.old is None or step.spec is None:
         return step
     move = read_move(step.old.task)
@@ -208,7 +208,7 @@ class _Planner:
         return [x for x in own if not is_covered(x, mounted) or any(is_covered(y, [_locate(spec, x)]) for y in written)]
 
     def _list_relocated(self, source: TaskFiles) -> dict[str, str]:
-        """Return the new places of the files that no volume can replace, if the release adds their directory."""
+        """Return the new locations of the files that no volume can replace, if the release adds their directory."""
         lacking = self._list_lacking(source, self._planned)
         return {
             each.path: f"{directory}/{posixpath.basename(each.path)}"

@@ -1,4 +1,4 @@
-"""Brings back the files that nodes keep of an application's earlier tasks. Used by ``swarmctl app files restore``."""
+"""Restores the files that nodes keep of an application's earlier tasks. Used by ``swarmctl app files restore``."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
                 f"secrets that {receiver.name} lacks, or the files have just expired"
             )
     moved = moves[receiver.name].paths
-    places = sorted({moved[path.path] for each in retained for path in each.files.paths if path.path in moved})
-    context.output.print_to_stderr(f"restored {', '.join(places)} of {app}; a volume keeps these paths from now on")
+    locations = sorted({moved[path.path] for each in retained for path in each.files.paths if path.path in moved})
+    context.output.print_to_stderr(f"restored {', '.join(locations)} of {app}; a volume keeps these paths from now on")
     stopped = {each.files.id for each in (*retained, *distant, *running)}
     rest = [each for key, each in after.items() if key in stopped and not each.is_in_use]
     report_retained(context, [each for each in rest if each.node == node])

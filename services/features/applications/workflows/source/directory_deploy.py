@@ -242,7 +242,7 @@ async def deploy_app(
 async def _keep_new_files(
     deployment: Deployment, file: StackFile, settings: SourceDeploySettings, absent: Sequence[str]
 ) -> DeploymentPlan | None:
-    """Deploy again with a volume for what the new tasks have written, if anything, and restore ``absent``."""
+    """Deploy again with a volume for any files that the new tasks have written, and restore ``absent``."""
     context, options, plan = deployment.context, deployment.options, None
     existing = await list_stack_services(context, file.name)
     found = await select_trusted(context, [x for x in await fetch_files(context, existing) if x.is_current], existing)

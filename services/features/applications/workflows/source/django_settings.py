@@ -39,8 +39,8 @@ async def fetch_django_needs(
     if site is None or (build := file.builds.get(site.annotations.name)) is None or build.folder is None:
         return declared
     allowed = mask_variables(stored.environment, stored.by_operators, is_operator=await context.is_operator())
-    is_withheld = "DJANGO_SETTINGS_MODULE" in stored.environment.keys() - allowed.keys()
-    if is_withheld or not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
+    is_masked = "DJANGO_SETTINGS_MODULE" in stored.environment.keys() - allowed.keys()
+    if is_masked or not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
         return declared
     env, canceled = select_build_variables([site], allowed, dict(build.args)), Event()
     loop = asyncio.get_running_loop()
@@ -66,12 +66,12 @@ def load_django_needs(request: BuildRequest, declared: AppNeeds, state: AppState
         if state.host in {"", "localhost", "127.0.0.1"} and not state.has_worked
         else state.host or TRIAL_HOST
     )
-    words = [
+    arguments = [
         each.strip("'\"")
         for line in list_command_lines(request.directory, request.start_commands)
         for each in line.split()
     ]
-    query = {"command": words, "hosts": [host], "url": f"https://{host}", "has_tls": True}
+    query = {"command": arguments, "hosts": [host], "url": f"https://{host}", "has_tls": True}
     query["is_new"] = not (state.has_worked or state.has_volumes)
     source = files("swarmbus.features.applications.programs").joinpath("django_probe.py").read_text()
     argv = (toolchain.build_path[0] / "python", "-Bc", source, json.dumps(query), "")
