@@ -12,6 +12,10 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.clock import Clock
 
 
+class UnsuitableHost(FailedPrecondition):
+    """This host can't build for the nodes, because of its platform or a missing tool. A node may be able to."""
+
+
 class RuntimeRequest(Struct, frozen=True, kw_only=True):
     cache: Path
     """The directory in which a language can create its own cache directory."""

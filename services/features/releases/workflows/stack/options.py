@@ -7,7 +7,7 @@ import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, Literal
 
 from msgspec.structs import replace
 
@@ -47,6 +47,12 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     with_registry_auth: bool = False
     resolve_image: str = "always"
     updates_runtimes: bool = False
+    build: Literal["auto", "cluster", "local", "prefer-cluster"] = "auto"
+    """Where images are built. ``auto`` prefers this host, and ``prefer-cluster`` uses it only if no node can build."""
+    build_memory_bytes: int = 0
+    """The memory limit of a build on the cluster, or 0 for the node's available memory."""
+    build_secrets: tuple[str, ...] = ()
+    no_cache: bool = False
     wait: bool = True
     keeps_order: bool = False
     """Whether services wait for their jobs even without ``wait``, as in a deployment from the dashboard."""

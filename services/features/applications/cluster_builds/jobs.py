@@ -1,0 +1,91 @@
+"""Defines the messages between a client and the program in a build task, each of which is one line of JSON.
+
+The client sends a job, followed by its source archive. The program sends events, and exits when its input closes.
+Both ignore unknown fields, because their versions can differ. The application's code can forge any event.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from swarmbus.kit.errors import Problem
+from swarmbus.kit.model.specs import Platform
+
+VERSION: Final = 1
+"""Increase this if a program that ignores a new field would build the wrong image."""
+EVENT_BYTES_MAX: Final = 1 << 20
+
+
+class Job(Struct, frozen=True, kw_only=True, tag=True):
+    version: int = VERSION
+    source_bytes: int = 0
+    no_cache: bool = False
+
+
+class SourceJob(Job, frozen=True, kw_only=True):
+    """Builds a source directory. Most fields are those of ``BuildRequest`` and ``TargetArchitectures``."""
+
+    app: str
+    directory_name: str
+    """The name of the source directory, from which a builder can derive the name of a program."""
+    deploy_command: str = ""
+    retry_command: str = ""
+    build_only_files: tuple[str, ...] = ()
+    command: str = ""
+    env: dict[str, str] = {}
+    start_commands: tuple[str, ...] = ()
+    updates_runtimes: bool = False
+    pins: dict[str, str] = {}
+    nodes: dict[str, tuple[str, ...]] = {}
+    services: tuple[str, ...] = ()
+    glibc: dict[str, int] = {}
+    executables: tuple[str, ...] = ()
+    """The relative paths that the services run, which the result describes."""
+    secrets: tuple[str, ...] = ()
+    probe: tuple[str, ...] = ()
+    """Python's arguments for loading Django's settings.
+
+    If set, nothing is built. Each further line of input has variables, and gets a ``ProbeOutput``.
+    """
+
+
+class LogLine(Struct, frozen=True, tag=True):
+    text: str
+
+
+class BuildResult(Struct, frozen=True, kw_only=True, tag=True):
+    """Describes an image. Most fields are those of ``PackagedApp``."""
+
+    image_id: str
+    platforms: tuple[Platform, ...] = ()
+    summaries: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    advice: tuple[str, ...] = ()
+    runtimes: str = ""
+    pins: dict[str, str] = {}
+    has_new_runtime: bool = False
+    """Whether the image has runtimes and no Python, which the earliest nodes can't run."""
+    executables: dict[str, tuple[str, str] | None] = {}
+    """The system and architecture of each of the job's executables that the image has, or None for a script."""
+
+
+class ProbeOutput(Struct, frozen=True, tag=True):
+    output: bytes | None
+    """None if the application has no settings to load."""
+
+
+class BuildFailure(Struct, frozen=True, kw_only=True, tag=True):
+    code: int
+    message: str
+    notes: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
+
+
+BuildEvent = LogLine | BuildResult | ProbeOutput | BuildFailure
+
+
+def encode_line(message: object) -> bytes:
+    return msgspec.json.encode(message) + b"\n"
