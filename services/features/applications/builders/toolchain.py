@@ -73,6 +73,10 @@ class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
     """The command line of each service that runs the application."""
     choose_architectures: Callable[[], TargetArchitectures]
     """Returns the architectures to build for. Raises FailedPrecondition if none of the nodes has a supported one."""
+    pins: Mapping[str, str] = field(default_factory=dict)
+    """The ``Toolchain.pins`` of the running image. They select only among the versions that the declaration allows."""
+    log: Callable[[str], None] = lambda _: None
+    """Receives the output of build commands while they run, in whole lines."""
 
     def is_set(self, variable: str) -> bool:
         """Return whether a variable of the application, such as ``DISABLE_NODE``, is turned on."""
@@ -115,6 +119,12 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     """Relative paths to remove after the build."""
     cache_key: str = ""
     """Identifies every other input of the commands, such as the versions of the tools in ``build_path``."""
+    pins: Mapping[str, str] = field(default_factory=dict)
+    """The selected versions, which are stored with the release.
+
+    A key is ``TITLE#DIGEST``, with a digest of the declaration. A value has a ``NAME=VERSION[=BUILD]`` for each
+    package, separated by spaces.
+    """
 
 
 Language = Callable[[BuildRequest], Toolchain | None]

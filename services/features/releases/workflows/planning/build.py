@@ -69,6 +69,10 @@ class PackagedApp(NamedTuple):
     """The runtimes in the image, with their versions."""
     advice: Sequence[str] = ()
     """The warnings that later deployments don't repeat."""
+    pins: Mapping[str, str] = {}
+    """The versions that the build selected."""
+    is_trusted: bool = False
+    """Whether the build ran on this computer, or in a task whose cache no operator can change."""
 
 
 Programs = Mapping[ImageBuildOptions, PackagedApp]
