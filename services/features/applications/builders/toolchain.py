@@ -75,6 +75,8 @@ class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
     """Returns the architectures to build for. Raises FailedPrecondition if none of the nodes has a supported one."""
     pins: Mapping[str, str] = field(default_factory=dict)
     """The ``Toolchain.pins`` of the running image. They select only among the versions that the declaration allows."""
+    no_cache: bool = False
+    """Whether to run the commands again, even if their output is cached."""
     log: Callable[[str], None] = lambda _: None
     """Receives the output of build commands while they run, in whole lines."""
 
