@@ -441,7 +441,7 @@ async def _upload_via_exec(
     output = {stream: bytearray() for stream in LogStream}
     with source.opened() as archive:
         async with context.client.exec.open(task.id, action) as session, TaskOwner("image") as owner:
-            sending = owner.spawn("archive", _send_chunks(_iter_compressed_chunks(archive, held), session))
+            sending = owner.spawn("archive", _send_chunks(iter_compressed_chunks(archive, held), session))
             async for chunk in session.output():
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
             if sending.done() and (failure := sending.result()):
@@ -461,7 +461,7 @@ def _find_local_image_store(control_socket: str, tasks: Sequence[StoreTask]) -> 
     return next(((task, store_for_task(each)) for task, each in started if os.access(each, os.W_OK)), None)
 
 
-def _iter_compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterator[bytes]:
+def iter_compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterator[bytes]:
     """Yield the compressed chunks to upload."""
     compressor = zlib.compressobj(1, wbits=31)
     whole = iter(partial(archive.read, CHUNK_BYTES_MAX), b"")

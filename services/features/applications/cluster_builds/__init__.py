@@ -1,0 +1,1 @@
+"""Builds applications in one-off tasks on the cluster."""

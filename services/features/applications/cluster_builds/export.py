@@ -1,0 +1,40 @@
+"""Passes an image from the build program to the leader, which runs a second command in the same task to read it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import IO, Final
+
+from swarmbus.addons.images.store import DIGEST
+from swarmbus.kit.errors import InvalidArgument, NotFound
+from swarmbus.operations.images.push import iter_compressed_chunks
+
+_TASK_DIRECTORY: Final = Path.cwd()
+
+
+def offer_image(image_id: str, archive: IO[bytes]) -> None:
+    """Make a ``docker save`` archive available to the leader, for as long as the file stays open."""
+    archive.flush()
+    link = _get_link(image_id)
+    link.unlink(missing_ok=True)
+    link.symlink_to(f"/proc/{os.getpid()}/fd/{archive.fileno()}")
+
+
+def export_image() -> None:
+    """Write an offered image to standard output. Standard input has its ID, and then the digests of layers to omit."""
+    image_id, *held = sys.stdin.read().split() or [""]
+    try:
+        archive = _get_link(image_id).open("rb")
+    except FileNotFoundError:
+        raise NotFound(f"the build has no image {image_id}") from None
+    with archive:
+        sys.stdout.buffer.writelines(iter_compressed_chunks(archive, frozenset(held)))
+    sys.stdout.buffer.flush()
+
+
+def _get_link(image_id: str) -> Path:
+    if not DIGEST.fullmatch(image_id):
+        raise InvalidArgument.at("image_id", "must be a SHA-256 digest", image_id)
+    return _TASK_DIRECTORY / image_id

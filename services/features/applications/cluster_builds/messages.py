@@ -1,0 +1,81 @@
+"""Messages with which a client gets a build task, and stores the image that the task has built."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call
+from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.value import Value
+
+PROGRAM_COMMAND: Final = ("swarmctl", "build-task", "run")
+EXPORT_COMMAND: Final = ("swarmctl", "build-task", "export")
+DURATION_S_MAX: Final = 3600.0
+"""How long a build can occupy a node."""
+
+
+class BuildKind(StrEnum):
+    SOURCE = "source"
+    DOCKERFILE = "dockerfile"
+
+
+class BuildNeeds(Value, frozen=True, kw_only=True):
+    stack: str
+    is_trusted: bool = False
+    """Whether the image goes to the cluster's own store, from which it can run unconfined. This requires an admin."""
+    kind: BuildKind = BuildKind.SOURCE
+    architectures: tuple[str, ...] = ()
+    """The acceptable architectures of the node, such as ``x86_64``. Empty accepts any."""
+    constraints: tuple[str, ...] = ()
+    """The application's placement constraints. Only a node that is labeled as a builder is exempt."""
+    memory: int = 0
+    """The memory limit in bytes, or 0 for as much as is safe."""
+    secrets: tuple[str, ...] = ()
+    """Names of secrets, with or without the stack's prefix. Each is mounted under the name that is given here."""
+
+
+class StartBuildRequest(Value, frozen=True, kw_only=True):
+    """Request a build task. The client repeats the request until the task runs, or it loses its place in the queue."""
+
+    ticket: str
+    """A random ID that the client chooses for the build."""
+    needs: BuildNeeds
+
+
+class BuildStatus(Value, frozen=True, kw_only=True):
+    task_id: TaskId | None = None
+    """Set once the task is running."""
+    node_name: str = ""
+    architecture: str = ""
+    memory_bytes: int = 0
+    waits_for: str = ""
+    """The reason that the build is queued."""
+    unsupported: str = ""
+    """The reason that no node can build."""
+
+
+class FinishBuildRequest(Value, frozen=True, kw_only=True):
+    """Remove the caller's build task, or leave the queue."""
+
+    ticket: str
+
+
+class StoreImageRequest(Value, frozen=True, kw_only=True):
+    """Copy an image from the caller's build task to the image store."""
+
+    ticket: str
+    image_id: str
+
+
+class StoredImage(Value, frozen=True, kw_only=True):
+    port: int
+    digest: str
+    notes: tuple[str, ...] = ()
+
+
+START_BUILD = declare_leader_call("control.start_build", StartBuildRequest, BuildStatus, Owner.DISPATCHER, MANAGERS)
+FINISH_BUILD = declare_leader_call("control.finish_build", FinishBuildRequest, Empty, Owner.DISPATCHER, MANAGERS)
+STORE_BUILD_IMAGE = declare_leader_call(
+    "control.store_build_image", StoreImageRequest, StoredImage, Owner.DISPATCHER, MANAGERS
+)
