@@ -1,0 +1,1 @@
+"""Deploys Git commits, for a push and for a followed branch."""
