@@ -14,7 +14,7 @@ from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, B
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.runtime.ids import RandomIds
+from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 
 POLL_INTERVAL_S: Final = 0.5
@@ -53,7 +53,7 @@ async def open_build(context: Context, needs: BuildNeeds) -> AsyncIterator[Clust
     Raises NoBuildNode, or Unavailable if the build was interrupted and can be repeated. Close one build before opening
     the next, which may otherwise wait for the same node.
     """
-    client, ticket = context.client, RandomIds().new("build")
+    client, ticket = context.client, SystemIds().new("build")
     try:
         status = await _wait_for_task(context, messages.StartBuildRequest(ticket=ticket, needs=needs))
         assert status.task_id is not None
