@@ -40,6 +40,7 @@ class DriverFacts(Struct, frozen=True, kw_only=True):
     engine: EngineDescription | None = None
     can_confine: bool = False
     """Whether the driver can run confined native processes, if the node supports overlay networks."""
+    can_build: bool = False
 
 
 def get_host_platform(host: HostFacts) -> Platform:
@@ -65,6 +66,7 @@ def describe_node(
     depends_on_host = {
         NodeCapability.OVERLAY: has_overlay,
         NodeCapability.CONFINEMENT: has_overlay and any(facts.can_confine for _, facts in ordered),
+        NodeCapability.BUILDS: has_overlay and any(facts.can_build for _, facts in ordered),
         NodeCapability.RUNTIMES: "process" in drivers and bool(host.glibc),
         NodeCapability.TASK_FIREWALL: has_firewall,
     }

@@ -118,6 +118,7 @@ class TaskDriverRegistry:
                 unenforced=loaded.last_healthy.unenforced,
                 engine=loaded.last_healthy.engine,
                 can_confine=loaded.last_healthy.attributes.get("process.confinement") == "yes",
+                can_build=loaded.last_healthy.attributes.get("process.builds") == "yes",
             )
             for name, loaded in self._loaded.items()
         }

@@ -20,6 +20,8 @@ class HostUsage(Value, frozen=True, kw_only=True):
     memory_bytes: int
     used_memory_bytes: int
     """The memory that isn't available to new processes. Caches that the kernel can reclaim don't count."""
+    available_memory_bytes: int = 0
+    """The memory that a new task can use, within the limits of the node's own cgroups. 0 from earlier releases."""
 
 
 class DiskCategory(Value, frozen=True, kw_only=True):

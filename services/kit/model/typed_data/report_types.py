@@ -50,6 +50,8 @@ class NodeCapability(StrEnum):
     """The gateway supports ``IngressConfig.task_socket``."""
     REQUEST_LOG = "Gateway/request-log"
     """The node supports ``LogOptions.requests``."""
+    BUILDS = "Task/builds"
+    """The node can run build tasks, with all of their limits."""
 
 
 class HostVolumeReport(Value, frozen=True, kw_only=True):

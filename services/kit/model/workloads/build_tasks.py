@@ -1,0 +1,40 @@
+"""Defines build tasks, which a node runs so that they can't take resources from its other tasks.
+
+A driver option marks them. Operators can't set driver options, and a node of an earlier release rejects this one.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.specs import TaskSpec
+
+BUILD_OPTION: Final = "build_cache"
+"""The option's value names the task's cache, as ``STACK.TRUST``."""
+CACHE_DIR: Final = "/cache"
+"""The directory that the next build with the same cache may find again."""
+SCRATCH_DIR: Final = "/build"
+"""The task's working and home directory. Like ``/tmp``, it starts empty, and is on the same disk as the cache."""
+PROCESSES_MAX: Final = 1024
+BUILD_REQUIREMENTS: Final = (
+    "a node can build if it can confine native processes, and has e2fsprogs, loop devices, and the cpu, memory, and "
+    "pids cgroup controllers"
+)
+
+
+def as_build_task(
+    task: TaskSpec, stack: str, trust: Literal["confined", "trusted", "root"], memory_bytes: int
+) -> TaskSpec:
+    """Mark a native process as a build. It must be confined or sandboxed, and have an overlay network."""
+    resources = replace(task.resources, limits=replace(task.resources.limits, memory_bytes=memory_bytes))
+    return replace(task, driver_options={**task.driver_options, BUILD_OPTION: f"{stack}.{trust}"}, resources=resources)
+
+
+def is_build_task(task: TaskSpec) -> bool:
+    return BUILD_OPTION in task.driver_options
+
+
+def get_cache_stack(cache: str) -> str:
+    return cache.rpartition(".")[0]
