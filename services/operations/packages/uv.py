@@ -6,6 +6,7 @@ import os
 import shutil
 import sys
 from collections.abc import Mapping
+from contextvars import ContextVar
 from itertools import takewhile
 from pathlib import Path
 from threading import Event
@@ -31,6 +32,8 @@ PLATFORMS: Final = {
 
 Nodes need a libc at least as new as that of Debian 10 or Red Hat 8, or Ubuntu 24.04 on riscv64.
 """
+DOWNLOADED_UV: Final = ContextVar("DOWNLOADED_UV", default="")
+"""The path of the uv that the current build has downloaded, because none is installed."""
 
 
 class UvFailed(FailedPrecondition):
@@ -53,7 +56,7 @@ def run_uv(
 
     ``env`` replaces this process's environment. Setting ``canceled`` stops uv.
     """
-    program = find_uv()
+    program = find_uv() or DOWNLOADED_UV.get()
     if not program:
         missing = FailedPrecondition("cannot install Python requirements: uv not found")
         missing.add_note("install uv, or reinstall swarmbus with its `deploy` extra")

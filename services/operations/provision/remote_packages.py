@@ -45,7 +45,13 @@ REFRESH = "apt-get update"
 START_ENGINE = "systemctl enable --now docker"
 PACKAGES = {"bwrap": "bubblewrap", "nft": "nftables", "ip": "iproute2", "conntrack": "conntrack", "tar": "tar"}
 """The package of each command that a node uses, by its name in Debian."""
+BUILD_PACKAGES = {"git": "git", "gcc": "gcc", "g++": "g++", "make": "make", "mke2fs": "e2fsprogs"}
+"""The same for the commands that builds on the cluster and Git followers use."""
 RENAMED = {
+    ("dnf", "git"): "git-core",
+    ("zypper", "git"): "git-core",
+    ("dnf", "g++"): "gcc-c++",
+    ("zypper", "g++"): "gcc-c++",
     ("dnf", "iproute2"): "iproute",
     ("dnf", "conntrack"): "conntrack-tools",
     ("zypper", "conntrack"): "conntrack-tools",
@@ -118,9 +124,10 @@ def format_errors(errors: dict[str, str]) -> str:
 
 def install_packages(request: dict[str, Any]) -> dict[str, Any]:
     """Install the missing commands that a node uses. Report those that are still missing, and how to install them."""
-    missing = [name for name in PACKAGES if (is_root() or name in ROOTLESS_COMMANDS) and not find_command(name)]
+    wanted = BUILD_PACKAGES if request.get("for_builds") else PACKAGES
+    missing = [name for name in wanted if (is_root() or name in ROOTLESS_COMMANDS) and not find_command(name)]
     tool = find_package_manager(read_distributions())
-    packages = {name: RENAMED.get((tool, PACKAGES[name]), PACKAGES[name]) for name in missing}
+    packages = {name: RENAMED.get((tool, wanted[name]), wanted[name]) for name in missing}
     if not tool:
         why = "no supported package manager found"
     elif is_root():

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import groupby
 from typing import Final
 
 import msgspec
 
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.operations.provision import remote_install, remote_packages
@@ -18,6 +20,9 @@ _CONSEQUENCES: Final = {
     "ip": "overlay networks are unavailable",
     "conntrack": "connections to a lost task on an overlay network are not reset",
     "tar": "`swarmctl cp` doesn't work for native processes",
+    "mke2fs": "the node cannot run builds",
+    "git": "the node cannot follow a Git branch, or build with packages from Git",
+    **dict.fromkeys(("gcc", "g++", "make"), "builds on the node cannot compile native modules"),
 }
 
 
@@ -51,12 +56,13 @@ class SandboxResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def prepare_system(host: RemoteHost, report: Callable[[str], None]) -> bool:
-    """Install what tasks need, and warn about what still restricts them. Return whether anything was installed."""
+    """Install what tasks need, and warn about what still restricts them. Return whether the node needs a restart."""
     packages, found = install_packages(host, report), host.run_step("sandbox", SandboxResult)
     report_sandbox(found.profile, "" if "bwrap" in packages.missing else found.problem, report)
     for problem, remedy in map(explain_blocked_forwarding, HOST_FIREWALL.decode(found.firewall).blocking_chains):
         report(f"warning: {problem}")
         report(f"  hint: as root on the host, run: {remedy}")
+    install_build_tools(host, report)
     return bool(packages.installed or (found.profile and not found.problem))
 
 
@@ -80,15 +86,25 @@ def set_up_engine(host: RemoteHost, report: Callable[[str], None]) -> None:
         report(f"  hint: {result.hint}")
 
 
-def install_packages(host: RemoteHost, report: Callable[[str], None]) -> PackagesResult:
+def install_build_tools(host: RemoteHost, report: Callable[[str], None]) -> None:
+    """Install Git and a compiler, which a running node uses without a restart. Every failure is a warning."""
+    try:
+        install_packages(host, report, for_builds=True)
+    except SwarmError as error:
+        report(f"warning: cannot install Git and a compiler: {error}")
+
+
+def install_packages(host: RemoteHost, report: Callable[[str], None], *, for_builds: bool = False) -> PackagesResult:
     """Install the packages that a node uses. A failure is a warning, because the node also runs without them."""
-    result = host.with_script(remote_install, remote_packages).run_step("packages", PackagesResult)
+    result = host.with_script(remote_install, remote_packages).run_step(
+        "packages", PackagesResult, for_builds=for_builds
+    )
     if result.installed:
         report(f"installed {', '.join(result.installed)}")
     if result.missing:
         report(f"warning: cannot install {', '.join(result.missing.values())}: {result.reason}")
-        for command, package in result.missing.items():
-            report(f"  without {package}, {_CONSEQUENCES[command]}")
+        for consequence, commands in groupby(result.missing, _CONSEQUENCES.get):
+            report(f"  without {', '.join(result.missing[each] for each in commands)}, {consequence}")
         remedy = f"run `{result.command}` as root" if result.command else "install the packages"
-        report(f"  hint: {remedy} on the host, and restart the node")
+        report(f"  hint: {remedy} on the host{'' if for_builds else ', and restart the node'}")
     return result

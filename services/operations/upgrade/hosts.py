@@ -32,7 +32,7 @@ from swarmbus.operations.provision.install_archive import (
     third_party_entries,
 )
 from swarmbus.operations.provision.remote_host import RemoteHost
-from swarmbus.operations.provision.system_packages import report_sandbox
+from swarmbus.operations.provision.system_packages import install_build_tools, report_sandbox
 from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
 from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
 from swarmbus.operations.stored.progress import ProgressRecorder, record_progress
@@ -274,6 +274,8 @@ class NodeUpgrader:
         if result["warning"]:
             self._report(f"warning: {get_node_name(node)}: {result['warning']}")
         report_sandbox(result["profile"], result["problem"], self._report)
+        if running.owner[0] == 0:  # A rootless node runs no builds.
+            install_build_tools(host, self._report)
 
     @cached_property
     def _dependency_digests(self) -> dict[str, str]:

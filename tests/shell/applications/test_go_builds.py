@@ -14,14 +14,15 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.packaging import build_app_files
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from tests.support.inputs.source_apps import create_build_request, write_files
 
 MAIN = 'package main\nfunc main() { println("hello") }\n'
 FILES = {"go.mod": "module example.org/shop\n", "main.go": MAIN, "cmd/jobs/main.go": MAIN}
 GO_PATH = f"{sys.prefix}/go/bin{os.pathsep}{os.environ['PATH']}"
 FAKE_GO = """#!/bin/sh
-[ "$1" != env ] || exec echo '{"GOVERSION": "go1.0", "GOROOT": "/missing", "GOPROXY": "off"}'
+[ "$1" != env ] || exec /bin/echo '{"GOVERSION": "go1.0", "GOROOT": "/missing", "GOPROXY": "off"}'
 mkdir -p bin && printf '#!/bin/sh\\necho %s "$@"\\n' "$GOOS $GOARCH $CGO_ENABLED $GOPROXY $4" > "$3" && chmod +x "$3"
 """
 """Builds a script that prints the settings of its build."""
@@ -45,8 +46,22 @@ def test_go_compiler_is_required_only_when_start_command_needs_binary_built_from
     monkeypatch.setenv("PATH", str(tmp_path))
     assert prepare_go(create_build_request(tmp_path, FILES | {"server": "\x7fELF" + "\0" * 20}, "./server")) is None
     assert prepare_go(create_build_request(tmp_path, {"requirements.txt": ""}, "gunicorn app")) is None
-    with pytest.raises(FailedPrecondition, match="the go command is not installed"):
+    monkeypatch.setenv("SWARMBUS_PACKAGE_CACHE", str(tmp_path / "empty"))
+    monkeypatch.setenv("SWARMBUS_CONDA_MIRROR", (tmp_path / "empty").as_uri())
+    with pytest.raises(Unavailable, match="Go is not installed, and cannot be downloaded"):
         prepare_go(create_build_request(tmp_path, {}, "gunicorn app", "bin/jobs"))
+
+
+@pytest.mark.parametrize(("architecture", "reason"), [(platform.machine(), "no C compiler"), ("riscv64", "on riscv64")])
+def test_cgo_needs_compiler_for_nodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, architecture: str, reason: str
+) -> None:
+    monkeypatch.setenv("PATH", str(write_files(tmp_path / "tools", {"go": FAKE_GO})))
+    files = FILES | {"native.go": 'package main\nimport "C"\n'}
+    request = create_build_request(tmp_path, files, "shop", architectures=(architecture,))
+    with pytest.raises(UnsuitableHost, match=reason):
+        prepare_go(request)
+    assert prepare_go(replace(request, env={"CGO_ENABLED": "0"})) is not None
 
 
 @pytest.mark.skipif(not shutil.which("go", path=GO_PATH), reason="needs Go: run `make test-deps`")

@@ -144,6 +144,19 @@ def test_packages_are_installed_without_services_when_one_repository_is_broken(h
     assert host.calls == ["apt-get update", "apt-get install -y --no-remove bubblewrap nftables"]
 
 
+@pytest.mark.parametrize(
+    ("release", "command"),
+    [(DEBIAN, "apt-get install -y --no-remove git gcc g++ make"), (ROCKY, "dnf install -y git-core gcc gcc-c++ make")],
+)
+def test_build_tools_are_installed_once(host: Host, release: str, command: str) -> None:
+    host.set_release(release)
+    host.add_command("mke2fs")
+    host.add_command(command.split(maxsplit=1)[0], ": > git; : > gcc; : > g++; : > make")
+    assert not install_packages({"for_builds": True})["missing"]
+    assert not install_packages({"for_builds": True})["installed"]
+    assert [each for each in host.calls if " install " in each] == [command]
+
+
 def test_unavailable_package_does_not_block_other_packages(host: Host) -> None:
     host.set_release(ROCKY)
     host.add_command("bwrap")

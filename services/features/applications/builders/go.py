@@ -7,6 +7,7 @@ import os
 import posixpath
 import re
 import shlex
+import shutil
 import subprocess
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -23,7 +24,9 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.cancelable_process import run_cancelable
 from swarmbus.operations.images.platforms import GO_ARCHITECTURES
-from swarmbus.operations.packages.runtime_request import build_update_error
+from swarmbus.operations.packages.build_tools import download_tool
+from swarmbus.operations.packages.conda_runtimes import CondaRecipe, get_host_platform
+from swarmbus.operations.packages.runtime_request import UnsuitableHost, build_update_error
 
 DISABLE_VARIABLE: Final = "DISABLE_GO"
 TIMEOUT_S: Final = 60.0
@@ -32,6 +35,9 @@ _DOWNLOAD_SETTINGS: Final = (
     "GOCACHE", "GOMODCACHE", "GOPATH", "GOPROXY", "GONOPROXY", "GOPRIVATE", "GOSUMDB", "GONOSUMDB", "GOINSECURE",
     "GOAUTH", "GOVCS", "GOTOOLCHAIN",
 )  # fmt: skip  # several items per line
+_GO: Final = CondaRecipe("Go", ("go-nocgo",), r"go/(?!test/|api/|doc/|.*/testdata/|.*_test\.go$).+")
+_COMPILERS: Final = {"CC": "gcc", "CXX": "g++"}
+"""Go's usual compilers on Linux. The downloaded Go has no default."""
 _USES_C: Final = re.compile(r'(?m)^import "C"|"github\.com/mattn/go-sqlite3"|"gorm\.io/driver/sqlite"')
 """Matches source that needs cgo. Without cgo, these SQLite drivers compile, but fail when they are used."""
 _SWITCHING_MINOR: Final = 21
@@ -50,15 +56,19 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
     tokens = list_command_tokens(request.directory, request.start_commands)
     if not (programs := _select_programs(request, tokens)):
         return None
-    settings = _read_go_settings()
-    version = _read_module_version(request) or settings["GOVERSION"]
-    if newer := _find_newer_toolchain(request, version):
-        settings["GOTOOLCHAIN"] = settings["GOVERSION"] = version = newer
-    version = f"Go {version.removeprefix('go')}"
     architectures = list(request.choose_architectures().nodes)
     sources = find_source_files(request.directory, ".go")
     uses_c = any(_USES_C.search(read_optional_text(request.directory / each)) for each in sources)
+    go = shutil.which("go") or str(download_tool(request, _GO, f">=1.{_SWITCHING_MINOR}") / "go/bin/go")
+    settings = _read_go_settings(go)
+    version = _read_module_version(request, go) or settings["GOVERSION"]
+    if newer := _find_newer_toolchain(request, go, version):
+        settings["GOTOOLCHAIN"] = settings["GOVERSION"] = version = newer
+    version = f"Go {version.removeprefix('go')}"
     env = {"GOOS": "linux", "CGO_ENABLED": str(int(uses_c)), "GOFLAGS": "-trimpath -buildvcs=false"}
+    env |= {name: program for name, program in _COMPILERS.items() if settings.get(name) == os.devnull}
+    if (env | dict(request.env))["CGO_ENABLED"] == "1" and not request.command and "CC" not in request.env:
+        _check_c_compiler(architectures)
     if len(architectures) == 1:
         env["GOARCH"] = GO_ARCHITECTURES[architectures[0]]
     paths = ", ".join(f"bin/{each.name}" for each in programs)
@@ -80,6 +90,20 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
         discarded=("vendor",) if "vendor/modules.txt" in request.files else (),
         cache_key=settings["GOVERSION"],
     )
+
+
+def _check_c_compiler(architectures: list[str]) -> None:
+    """Raise UnsuitableHost unless this host can compile C for the nodes."""
+    if architectures != [get_host_platform()]:
+        error = UnsuitableHost(f"the module uses cgo, so it must be built on Linux on {' and '.join(architectures)}")
+        error.add_note("run it on nodes of one architecture, and deploy with --build cluster")
+        raise error
+    if not any(map(shutil.which, ("gcc", "clang"))):
+        error = UnsuitableHost("the module uses cgo, but no C compiler is installed")
+        error.add_note(
+            "install gcc on the host that builds; on Debian or Ubuntu, run `sudo apt install build-essential`"
+        )
+        raise error
 
 
 def _select_programs(request: BuildRequest, tokens: Collection[str]) -> list[GoProgram]:
@@ -105,25 +129,25 @@ def _list_lines(program: GoProgram, architectures: list[str]) -> Iterator[str]:
     yield rf"""printf '#!/bin/sh\nexec "$0.$(uname -m)" "$@"\n' > bin/{name} && chmod +x bin/{name}"""
 
 
-def _run_go(request: BuildRequest, directory: Path, *args: str, toolchain: str = "") -> str:
+def _run_go(request: BuildRequest, go: str, directory: Path, *args: str, toolchain: str = "") -> str:
     """Return the output of a command that may first download a toolchain. Raises FailedPrecondition."""
     env = {**os.environ, "GOFLAGS": ""} | ({"GOTOOLCHAIN": toolchain} if toolchain else {})
-    done = run_cancelable(("go", *args), f"go {args[0]}", request.canceled, DOWNLOAD_TIMEOUT_S, cwd=directory, env=env)
+    done = run_cancelable((go, *args), f"go {args[0]}", request.canceled, DOWNLOAD_TIMEOUT_S, cwd=directory, env=env)
     if done.returncode:
         raise FailedPrecondition(done.stderr.strip())
     return done.stdout.strip()
 
 
-def _read_module_version(request: BuildRequest) -> str:
+def _read_module_version(request: BuildRequest, go: str) -> str:
     """Return the toolchain that the module selects, such as ``go1.24.3``, which can be newer than the installed one."""
     try:
-        output = _run_go(request, request.directory, "env", "-json", toolchain=request.env.get("GOTOOLCHAIN", ""))
+        output = _run_go(request, go, request.directory, "env", "-json", toolchain=request.env.get("GOTOOLCHAIN", ""))
     except FailedPrecondition:  # The build reports the same error, with a remedy.
         return ""
     return str(json.loads(output)["GOVERSION"])
 
 
-def _find_newer_toolchain(request: BuildRequest, current: str) -> str:
+def _find_newer_toolchain(request: BuildRequest, go: str, current: str) -> str:
     """Return the patch release that this or an earlier update selected, if any. Raises FailedPrecondition."""
     name, record = f"Go {current.removeprefix('go')}", RuntimeUpdate(request, current)
     if request.env.get("GOTOOLCHAIN"):
@@ -138,24 +162,22 @@ def _find_newer_toolchain(request: BuildRequest, current: str) -> str:
         error.add_note("install a current Go from https://go.dev/dl/ and deploy again")
         raise error
     try:
-        newest = _run_go(request, Path("/"), "list", "-m", "-f", "go{{.Version}}", f"go@1.{found[1]}")
+        newest = _run_go(request, go, Path("/"), "list", "-m", "-f", "go{{.Version}}", f"go@1.{found[1]}")
         patch = newest.removeprefix(f"go1.{found[1]}.")
         if patch.isdigit() and int(patch) > int(found[2] or -1):
-            _run_go(request, Path("/"), "version", toolchain=newest)  # Downloads and verifies the toolchain.
+            _run_go(request, go, Path("/"), "version", toolchain=newest)  # Downloads and verifies the toolchain.
             record.store_version(newest)
     except FailedPrecondition as failure:
         raise build_update_error(name, failure) from None
     return record.read_version()
 
 
-def _read_go_settings() -> dict[str, str]:
+def _read_go_settings(go: str) -> dict[str, str]:
     try:
-        output = subprocess.check_output(("go", "env", "-json"), cwd="/", stderr=subprocess.PIPE, timeout=TIMEOUT_S)
+        output = subprocess.check_output((go, "env", "-json"), cwd="/", stderr=subprocess.PIPE, timeout=TIMEOUT_S)
         return {name: str(value) for name, value in json.loads(output).items()}
-    except FileNotFoundError:
-        reason = "the go command is not installed on this computer"
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         reason = f"`go env` failed: {(getattr(error, 'stderr', b'') or b'').decode(errors='replace').strip() or error}"
     missing = FailedPrecondition(f"cannot build the programs of {GO_MOD}: {reason}")
-    missing.add_note("install Go from https://go.dev/dl/ and deploy again; the nodes don't need it")
+    missing.add_note("install Go from https://go.dev/dl/ on the host that builds, and deploy again")
     raise missing

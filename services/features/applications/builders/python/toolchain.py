@@ -51,6 +51,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     PYTHON_PACKAGE_CHANGES,
     PYTHON_PACKAGES_DATE,
 )
+from swarmbus.operations.packages.build_tools import ensure_uv
 from swarmbus.operations.packages.python_target import Target
 
 _LISTED_MAX: Final = 5
@@ -70,6 +71,7 @@ _TIME_ZONE_ENV: Final = {"PYTHONTZPATH": "/usr/share/zoneinfo:/usr/lib/zoneinfo:
 
 def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchain:
     """Return the toolchain for the dependencies in ``file``. Raises InvalidArgument or FailedPrecondition."""
+    ensure_uv(request)
     project = find_project_directory(request.directory.resolve(), file)
     try:
         return _build_from_file(request, file, project)

@@ -1,0 +1,33 @@
+"""Downloads the programs that a build needs but its host lacks, such as uv and Go, into the build cache."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from swarmbus.kit.errors import Unavailable
+from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY
+from swarmbus.operations.packages.conda_runtimes import CondaRecipe, CondaSelection, get_host_platform
+from swarmbus.operations.packages.downloads import CHANNEL
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
+from swarmbus.operations.packages.uv import DOWNLOADED_UV, find_uv
+
+_UV: Final = CondaRecipe("uv", ("uv",), f"bin/uv|{SHARED_LIBRARY}")
+
+
+def ensure_uv(request: RuntimeRequest) -> None:
+    """Download uv for ``run_uv`` unless it is installed. Raises Unavailable."""
+    if not find_uv():
+        DOWNLOADED_UV.set(str(download_tool(request, _UV, ">=0.12") / "bin/uv"))
+
+
+def download_tool(request: RuntimeRequest, recipe: CondaRecipe, versions: str) -> Path:
+    """Return the directory of a program for this host. ``versions`` is a range in conda's syntax. Raises Unavailable."""
+    try:
+        return CondaSelection(recipe, (versions,), get_host_platform()).install(request).prefix
+    except Unavailable as cause:
+        error = Unavailable(f"{recipe.title} is not installed, and cannot be downloaded: {cause}")
+        error.add_note(
+            f"on the host that builds, allow connections to {CHANNEL}, or install {recipe.title} for all users"
+        )
+        raise error from None
