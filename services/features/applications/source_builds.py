@@ -3,28 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
-from threading import Event
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 
-from swarmbus.features.applications.builders import packaging, sensitive_files, source_files
-from swarmbus.features.applications.builders.app_image import PackedApplication
+from swarmbus.features.applications.builders import sensitive_files, source_files
 from swarmbus.features.applications.builders.architectures import (
     check_command_executables,
     check_node_releases,
+    list_command_executables,
 )
-from swarmbus.features.applications.builders.build_request import create_build_request
-from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
+from swarmbus.features.applications.builders.image_build import build_app_image
+from swarmbus.features.applications.builders.node.language import predict_foreign_modules
+from swarmbus.features.applications.cluster_builds.jobs import BuildResult
+from swarmbus.features.applications.cluster_builds.location import run_where_possible
+from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables, start_source_job
 from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
-from swarmbus.features.releases.interface.planning import PackagedApp, SourceBuildsPart, choose_image_tag
-from swarmbus.features.releases.interface.values import HintScope
-from swarmbus.kit.model.attachments import list_attachments
-from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.features.releases.interface.planning import (
+    ImageArchive,
+    NodeImage,
+    PackagedApp,
+    SourceBuild,
+    SourceBuildsPart,
+    choose_image_tag,
+)
 from swarmbus.operations.context import Context
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.build import ImageBuildOptions
 
 
@@ -57,60 +60,54 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
             )
 
 
-async def _package_directory(
-    context: Context,
-    build: ImageBuildOptions,
-    owners: Sequence[ServiceSpec],
-    existing: Collection[ServiceSpec],
-    variables: AppVariables,
-    scope: HintScope | None,
-) -> PackagedApp:
-    assert build.folder is not None, "the caller selects the builds of native processes"
-    nodes = await context.client.nodes.list(stale=True)
-    loop = asyncio.get_running_loop()
+@asynccontextmanager
+async def _package_directory(context: Context, source: SourceBuild) -> AsyncIterator[PackagedApp]:
+    assert source.build.folder is not None, "the caller selects the builds of native processes"
+    report = context.output.print_to_stderr
 
-    app = owners[0].annotations.labels.get(STACK_LABEL, "")
+    async def report_masked(*, on_cluster: bool) -> None:
+        if masked := (await select_variables(context, source, on_cluster=on_cluster))[1]:
+            names = ", ".join(masked[: source_files.REPORTED_MAX])
+            report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
 
-    def report(message: str) -> None:
-        loop.call_soon_threadsafe(context.output.print_to_stderr, message)
+    async def build_locally() -> tuple[ImageArchive | NodeImage, BuildResult]:
+        await report_masked(on_cluster=False)
+        image, result = await asyncio.to_thread(build_app_image, request, list_command_executables(source.owners))
+        return resources.enter_context(image), result
 
-    is_operator = await context.is_operator()
-    allowed = packaging.mask_variables(variables.environment, variables.by_operators, is_operator=is_operator)
-    if withheld := [name for name, value in variables.environment.items() if allowed.get(name) != value]:
-        names = ", ".join(sorted(withheld)[: source_files.REPORTED_MAX])
-        report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
-    attached = {name for spec in owners for each in list_attachments(spec) for name in each.variables}
-    env = packaging.select_build_variables(owners, allowed, dict(build.args), attached)
-    canceled = Event()
-    try:
-        with hints_for_app(app, scope.format_deploy_command(app) if scope else ""):
-            request = await asyncio.to_thread(
-                create_build_request, build, env, owners, nodes, context.clock, report, canceled
-            )
-            program, toolchains = await asyncio.to_thread(_build_image, request, owners, nodes)
-    finally:
-        canceled.set()
-    warnings = [warning for each in toolchains for warning in each.warnings]
-    version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
-    tag = choose_image_tag(version, program.tag, existing)
-    # Upload to the stack's own area of the image store only if all of the services are confined, because only confined
-    # processes can run from there. Do so for admins too, so that the image's name doesn't depend on the user.
-    stack = app if all(is_confined(each.task) for each in owners) else ""
-    runtimes = ", ".join(each.version for each in toolchains if each.version)
-    summaries, advice = [each.summary for each in toolchains], [x for each in toolchains for x in each.advice]
-    return PackagedApp(program, tag, summaries, warnings, stack, runtimes, advice)
+    async def build_on_cluster() -> tuple[ImageArchive | NodeImage, BuildResult]:
+        await report_masked(on_cluster=True)
+        async with AsyncExitStack() as stack:
+            job = await stack.enter_async_context(start_source_job(context, source, request, report))
+            result = await job.read(BuildResult)
+            # A later error, such as a rejected plan, isn't the build's.
+            release = resources.push_async_callback(stack.pop_all().aclose)
+        return NodeImage(result.image_id, result.platforms, job.build.store_image, release), result
 
-
-def _build_image(
-    request: BuildRequest, owners: Sequence[ServiceSpec], nodes: Sequence[Node]
-) -> tuple[PackedApplication, Sequence[Toolchain]]:
-    toolchains = packaging.prepare_toolchains(request)
-    runtimes = [path for each in toolchains for paths in each.runtimes.values() for path in paths]
-    check_node_releases(nodes, owners, runtimes)
-    built, built_files = packaging.build_app_files(request, toolchains)
-    check_command_executables(request.directory, frozenset(built_files), nodes, owners, built)
-    packaging.check_app_binaries(request, built, built_files, toolchains)
-    return packaging.pack_app_files(built, built_files, toolchains), toolchains
+    async with AsyncExitStack() as resources:
+        with hints_for_app(source.stack, source.deploy_command):
+            async with open_request(context, source, report) as request:
+                obstacle = await asyncio.to_thread(predict_foreign_modules, request)
+                image, result = await run_where_possible(
+                    source.options, build_locally, build_on_cluster, report, obstacle
+                )
+        nodes = await context.client.nodes.list(stale=True)
+        check_node_releases(nodes, source.owners, has_new_runtime=result.has_new_runtime)
+        await asyncio.to_thread(check_command_executables, request.directory, result.executables, nodes, source.owners)
+        version = await asyncio.to_thread(compute_version_name, source.build.folder, context.clock)
+        yield PackagedApp(
+            image,
+            choose_image_tag(version, result.image_id.removeprefix("sha256:")[:12], source.existing),
+            result.summaries,
+            result.warnings,
+            # Only confined processes can run from the stack's own area of the image store. Admins use it too, so that
+            # the image's name doesn't depend on the user.
+            source.stack if source.is_confined else "",
+            result.runtimes,
+            result.advice,
+            result.pins,
+            is_trusted=not (isinstance(image, NodeImage) and source.is_confined),
+        )
 
 
 PART = SourceBuildsPart(warn_about_files=_warn_about_files, package_directory=_package_directory)

@@ -15,6 +15,11 @@ from swarmbus.kit.runtime.clock import Clock
 class UnsuitableHost(FailedPrecondition):
     """This host can't build for the nodes, because of its platform or a missing tool. A node may be able to."""
 
+    def __init__(self, message: str, *, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason or message.partition("\n")[0].removesuffix(":")
+        """The cause in one line."""
+
 
 class RuntimeRequest(Struct, frozen=True, kw_only=True):
     cache: Path

@@ -14,6 +14,7 @@ from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.cancelable_process import run_cancelable
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
 ERROR_CHARACTERS_MAX: Final = 2000
 TIMEOUT_S: Final = 3600.0
@@ -58,7 +59,7 @@ def run_uv(
     """
     program = find_uv() or DOWNLOADED_UV.get()
     if not program:
-        missing = FailedPrecondition("cannot install Python requirements: uv not found")
+        missing = UnsuitableHost("cannot install Python requirements: uv not found")
         missing.add_note("install uv, or reinstall swarmbus with its `deploy` extra")
         raise missing
     environment = {name: value for name, value in (env or os.environ).items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT

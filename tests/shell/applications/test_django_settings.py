@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.features.applications.builders.python import settings_probe
 from swarmbus.features.applications.builders.python.django_hook import build_django_hook
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice, judge_debug_page
@@ -380,7 +381,7 @@ def test_setup_follows_loaded_settings(
     toolchain = Toolchain(
         summary="", build_path=(Path(sys.executable).parent,), build_env={"PYTHONPATH": str(packages)}
     )
-    monkeypatch.setattr(django_settings, "prepare_python", lambda _: toolchain)
+    monkeypatch.setattr(settings_probe, "prepare_python", lambda _: toolchain)
     unused = dict.fromkeys(("cache", "clock", "report", "choose_architectures"), Mock())
     request = BuildRequest(directory=tmp_path, files=list(files), start_commands=["gunicorn shop.wsgi"], **unused)
     state = AppState("shop", host="shop.test", url="http://shop.test", has_worked=has_worked)

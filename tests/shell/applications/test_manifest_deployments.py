@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus import Client
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.applications import source_builds
+from swarmbus.features.applications.cluster_builds import source_jobs
 from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.manifests.reader import DATABASES_MAX, read_app_manifest
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
@@ -197,7 +197,7 @@ def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeyp
         raise Conflict(f"built with {sorted(variables)}")
 
     monkeypatch.setattr(planner, "prepare_deployment", prepare_and_set)
-    monkeypatch.setattr(source_builds, "create_build_request", report_variables)
+    monkeypatch.setattr(source_jobs, "create_build_request", report_variables)
     with pytest.raises(Conflict, match=r"built with \[\]"):
         with_client(lambda client: plan_stack(Context(client, Output()), file, DeployOptions()))
 

@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.applications.builders.architectures import check_command_executables, choose_architectures
+from swarmbus.features.applications.builders.architectures import (
+    check_command_executables,
+    choose_architectures,
+    describe_executables,
+)
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus
@@ -94,10 +98,10 @@ def test_executable_for_other_operating_system_is_rejected(tmp_path: Path, head:
         spec = service("node.platform.arch==x86_64")
         spec = replace(spec, task=replace(spec.task, container=ContainerSpec(command=command)))
         if not expected:
-            check_command_executables(tmp_path, FILES, NODES, [spec])
+            check_command_executables(tmp_path, describe_executables(tmp_path, FILES), NODES, [spec])
             continue
         with pytest.raises(InvalidArgument, match=expected) as caught:
-            check_command_executables(tmp_path, FILES, NODES, [spec])
+            check_command_executables(tmp_path, describe_executables(tmp_path, FILES), NODES, [spec])
         assert "GOOS=linux" in str(caught.value)
 
 
@@ -112,7 +116,7 @@ def test_command_that_is_not_uploaded_is_rejected(tmp_path: Path) -> None:
         spec = service()
         spec = replace(spec, task=replace(spec.task, container=ContainerSpec(command=(executable,))))
         with pytest.raises(InvalidArgument, match=f"{executable} is not included in the upload") as caught:
-            check_command_executables(tmp_path, FILES, NODES, [spec])
+            check_command_executables(tmp_path, describe_executables(tmp_path, FILES), NODES, [spec])
         assert hint in str(caught.value)
 
 
@@ -126,5 +130,8 @@ def test_executable_format_check_ignores_files_that_command_does_not_run(
     (tmp_path / "server").write_bytes(b"MZ")
     spec = service()
     check_command_executables(
-        tmp_path, FILES, NODES, [replace(spec, task=replace(spec.task, container=ContainerSpec(command=command)))]
+        tmp_path,
+        describe_executables(tmp_path, FILES),
+        NODES,
+        [replace(spec, task=replace(spec.task, container=ContainerSpec(command=command)))],
     )

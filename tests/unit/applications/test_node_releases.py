@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.agent.core.node_description import BUILTIN_ENGINE, DriverFacts, HostFacts, describe_node
-from swarmbus.features.applications.builders.architectures import check_node_releases
+from swarmbus.features.applications.builders.architectures import check_node_releases, lacks_python
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
@@ -32,14 +32,18 @@ def test_deploy_fails_when_task_could_be_scheduled_on_node_with_unsupported_olde
 ) -> None:
     runtimes = [write_files(tmp_path, files)] if files else []
     with pytest.raises(FailedPrecondition, match=r"site_web: these nodes have an earlier version.*: old\b"):
-        check_node_releases((NEW, OLD), parse_services(command), runtimes)
+        check_node_releases((NEW, OLD), parse_services(command), has_new_runtime=lacks_python(runtimes))
     constrained = parse_services(command, "deploy: {placement: {constraints: [node.hostname==new]}}")
-    check_node_releases((NEW, OLD), constrained, runtimes)
+    check_node_releases((NEW, OLD), constrained, has_new_runtime=lacks_python(runtimes))
     drained = replace(OLD, spec=replace(OLD.spec, availability=Availability.DRAIN))
     down = replace(OLD, status=replace(OLD.status, state=NodeState.DOWN))
-    check_node_releases((NEW, drained, down), parse_services(command), runtimes)
+    check_node_releases((NEW, drained, down), parse_services(command), has_new_runtime=lacks_python(runtimes))
 
 
 def test_python_application_can_be_deployed_to_node_with_older_release(tmp_path: Path) -> None:
-    check_node_releases((OLD,), parse_services("python app.py"), [write_files(tmp_path, {"bin/python": ""})])
-    check_node_releases((OLD,), parse_services("./run"), [])
+    check_node_releases(
+        (OLD,),
+        parse_services("python app.py"),
+        has_new_runtime=lacks_python([write_files(tmp_path, {"bin/python": ""})]),
+    )
+    check_node_releases((OLD,), parse_services("./run"), has_new_runtime=lacks_python([]))

@@ -74,12 +74,16 @@ def choose_architectures(
     return TargetArchitectures(names, services, {each: min(glibc[each]) for each in names})
 
 
-def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], runtimes: Sequence[Path]) -> None:
+def lacks_python(runtimes: Sequence[Path]) -> bool:
+    """Return whether there are runtimes, and none of them is Python."""
+    return bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
+
+
+def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], *, has_new_runtime: bool) -> None:
     """Raise FailedPrecondition if a task could be assigned to a node whose release can't run it.
 
-    Earlier releases have no static server, and ignore the application's ``runtimes`` unless they include Python.
+    Earlier releases have no static server, and ignore the application's runtimes unless they include Python.
     """
-    has_new_runtime = bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
     for spec in specs:
         is_static = SERVE in " ".join((*spec.task.container.command, *spec.task.container.args))
         # Skip a confined process, because the scheduler never places one on a node that runs an earlier version.
@@ -101,31 +105,43 @@ def _is_active_and_outdated(node: Node) -> bool:
     return is_active and _DRIVER in node.description.drivers and GLIBC_LABEL not in node.description.engine.labels
 
 
+def list_command_executables(specs: Iterable[ServiceSpec]) -> tuple[str, ...]:
+    return tuple(os.path.normpath(_find_command_executable(each.task.container)) for each in specs)
+
+
+def describe_executables(directory: Path, names: Iterable[str]) -> dict[str, tuple[str, str] | None]:
+    """Return the system and architecture of each file, or None if it isn't compiled."""
+    found = {x: read_binary_platform(directory / x) if os.path.isfile(directory / x) else None for x in names}
+    return {name: (each.system, each.architecture) if each else None for name, each in found.items()}
+
+
 def check_command_executables(
     directory: Path,
-    files: Container[str],
+    files: Mapping[str, tuple[str, str] | None],
     nodes: Sequence[Node],
     specs: Iterable[ServiceSpec],
-    built: Path | None = None,
 ) -> None:
     """Reject commands whose executable is in the source directory but would be missing or unusable on the nodes.
 
     Raises InvalidArgument if the executable isn't among the uploaded ``files``, or if it is compiled for another
-    platform, such as the laptop that deploys it. ``built`` is the directory with the output of the build, if there is one.
+    platform, such as the laptop that deploys it. ``files`` is the result of ``describe_executables``.
     """
     problems = []
     for spec in specs:
         executable = _find_command_executable(spec.task.container)
         name = os.path.normpath(executable)
-        path = (built if built is not None and name in files else directory) / name
-        if "/" not in executable or name.startswith(("/", "..")) or not os.path.isfile(path):
+        if (
+            "/" not in executable
+            or name.startswith(("/", ".."))
+            or not (name in files or os.path.isfile(directory / name))
+        ):
             continue
         node_architectures = {node.description.platform.architecture for node in list_eligible_nodes(nodes, (spec,))}
         if name not in files:
             reason, hint = "is not included in the upload", _INCLUDE_HINT.format(name)
             if name.startswith(_ENVIRONMENTS):
                 hint = f"use {os.path.basename(name)} without a path to run the uploaded executable"
-        elif compiled_for := _find_incompatible_platform(path, node_architectures):
+        elif compiled_for := _find_incompatible_platform(files[name], node_architectures):
             reason = (
                 f"is compiled for {compiled_for}, but the nodes run Linux on {' and '.join(sorted(node_architectures))}"
             )
@@ -136,15 +152,14 @@ def check_command_executables(
     reject(problems)
 
 
-def _find_incompatible_platform(program: Path, architectures: Container[str]) -> str:
+def _find_incompatible_platform(compiled: tuple[str, str] | None, architectures: Container[str]) -> str:
     """Return the platform that an executable is compiled for, or an empty string if the given architectures can run it."""
-    compiled = read_binary_platform(program)
     if compiled is None:
         return ""
-    own = normalize_architecture(compiled.architecture)
+    system, own = compiled[0], normalize_architecture(compiled[1])
     # Accept architectures that aren't in PLATFORMS, because 64-bit CPUs can also run 32-bit code.
-    runs = compiled.system == "Linux" and (own not in PLATFORMS or own in architectures)
-    return "" if runs else own or compiled.system
+    runs = system == "Linux" and (own not in PLATFORMS or own in architectures)
+    return "" if runs else own or system
 
 
 def _find_command_executable(container: ContainerSpec) -> str:

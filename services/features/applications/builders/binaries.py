@@ -8,9 +8,9 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform, read_elf_requirements
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
 _STANDARD_LIBRARIES: Final = re.compile(r"lib(c|m|dl|rt|resolv|util|pthread|gcc_s|python[\d.]+)\.so.*|ld-linux.*")
 _LIBRARY_NAME: Final = re.compile(r"\.(node|dylib|so[.\d]*)$")
@@ -18,8 +18,18 @@ _PACKAGE: Final = re.compile(r".*node_modules/((?:@[^/]+/)?[^/]+?)(?:[-.](?:linu
 """Matches a path in an npm package, and captures the package's name without a platform suffix."""
 _DESKTOP_PROGRAM: Final = re.compile(r"(?:^|/)node_modules/.+/(?:(?:darwin|macos|osx|mac\.noindex)/.+|xsel)$")
 """Matches an executable that an npm package runs only on macOS, or to use the clipboard of a desktop."""
+_NO_COMPILER: Final = re.compile(
+    r"\b(?:g?cc|[gc]\+\+|clang|make)['\"]?(?: failed)?:? (?:No such file|(?i:command )?not found)|not found: make"
+    r"|No such file or directory: '[\w/-]*(?:cc|\+\+|clang)'|you need a C compiler|find any Python|No Xcode or CLT"
+    r"|invalid active developer path|\.h: No such file or directory|\.h' file not found"
+)
 _LISTED_MAX: Final = 5
 _HINT: Final = "deploy from a Linux host with the nodes' architecture and distribution, or use a Dockerfile"
+
+
+def lacks_compiler(output: str) -> bool:
+    """Return whether the output of a failed build shows that a compiler, its tools, or a header is missing."""
+    return _NO_COMPILER.search(output) is not None
 
 
 def find_system_requirements(files: Iterable[Path], uploaded: Container[str]) -> tuple[int, list[str]]:
@@ -52,7 +62,7 @@ def check_binaries(
     """Yield warnings about binaries that the nodes may be unable to load.
 
     A package often has binaries for several platforms, so one for the architecture is enough. ``available`` is the
-    minor version of the nodes' oldest glibc, or 0. Raises FailedPrecondition if a file whose base name is in ``started``
+    minor version of the nodes' oldest glibc, or 0. Raises UnsuitableHost if a file whose base name is in ``started``
     needs a newer one.
     """
     packages = _group_by_package(binaries)
@@ -64,7 +74,7 @@ def check_binaries(
         if glibc > available > 0:
             problem = f"{path.name} needs glibc 2.{glibc}, but a node has 2.{available}"
             if path.name.removesuffix(f".{architecture}") in started:
-                error = FailedPrecondition(problem)
+                error = UnsuitableHost(problem)
                 error.add_note(_HINT)
                 raise error
             yield f"{problem}\n  hint: {_HINT}"
@@ -73,11 +83,11 @@ def check_binaries(
 
 
 def check_native_modules(binaries: Mapping[str, Path], architecture: str) -> None:
-    """Raise FailedPrecondition if an npm package has native modules, but none for Linux on an architecture."""
+    """Raise UnsuitableHost if an npm package has native modules, but none for Linux on an architecture."""
     packages = _group_by_package({name: path for name, path in binaries.items() if name.endswith(".node")})
     if missing := ", ".join(sorted(name for name, found in packages.items() if architecture not in found)):
         reason = f"these packages have native code for this computer, but not for Linux on {architecture}: {missing}"
-        error = FailedPrecondition(reason)
+        error = UnsuitableHost(reason)
         error.add_note(_HINT)
         raise error
 

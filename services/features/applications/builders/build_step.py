@@ -25,6 +25,7 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from threading import Event
 from typing import Final
 
+from swarmbus.features.applications.builders.binaries import lacks_compiler
 from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES, contains_credentials
 from swarmbus.features.applications.builders.source_files import check_files, copy_files
 from swarmbus.features.applications.builders.toolchain import (
@@ -38,6 +39,7 @@ from swarmbus.features.applications.builders.toolchain import (
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
 TIMEOUT_S: Final = 3600.0
 """The time limit for each build command."""
@@ -216,6 +218,8 @@ def build_environment(
         *(str(name) for each in toolchains for name in each.build_path),
         host["PATH"],
     ]
+    if "NODE_OPTIONS" in host.keys() & env.keys():  # Of two equal options, Node.js uses the last.
+        env = {**env, "NODE_OPTIONS": f"{host['NODE_OPTIONS']} {env['NODE_OPTIONS']}"}
     # Override the application's PATH, HOME, and application directory, because their values are paths on a node and the
     # build runs on this host.
     return {**host, **env, "PATH": os.pathsep.join(path), "HOME": home, APP_DIR: str(directory)}
@@ -314,7 +318,9 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
         return ignored
     output = re.sub(r"(?m)^(npm (?:error|ERR!)) Usage:(?:\n\1.*)*", "", output)  # It is longer than the tail.
     tail = "".join(f"\n    {line}" for line in output.rstrip().splitlines()[-OUTPUT_LINES_MAX:])
-    error = FailedPrecondition(f"build command `{command.label or command.line}` {outcome}{':' if tail else ''}{tail}")
+    message = f"build command `{command.label or command.line}` {outcome}{':' if tail else ''}{tail}"
+    reason = "this computer lacks a compiler or a header that the build needs"
+    error = UnsuitableHost(message, reason=reason) if lacks_compiler(output) else FailedPrecondition(message)
     for remedy in command.diagnose(output) if command.diagnose else ():
         error.add_note(remedy)
     if "ERR_OSSL_EVP_UNSUPPORTED" in output:

@@ -37,13 +37,14 @@ from swarmbus.features.releases.interface.commands import (
     add_source_deploy_flags,
     create_deployment,
     show_plan,
+    with_build_flags,
 )
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 
 _REPEATED_FLAGS: Final = (
     "name", "ttl", "replace", "prune", "allow-unset-variables", "with-registry-auth", "drop-settings",
-    "check-path", "timeout", "stable", "failure-action", "update-runtimes",
+    "check-path", "timeout", "stable", "failure-action", "update-runtimes", "build", "build-memory",
 )  # fmt: skip  # several items per line
 """The flags that the suggested ``deploy --setup`` keeps."""
 
@@ -87,6 +88,7 @@ def _add_arguments(parser: CommandParser) -> None:
     for other in ("--print", "--rollback", "--to"):
         parser.declare_ignored("--with-registry-auth", "--resolve-image", "--no-resolve-image", with_flag=other)
         parser.declare_ignored("--env-file", "--allow-unset-variables", "--setup", with_flag=other)
+        parser.declare_ignored("--build", "--build-memory", "--build-secret", "--no-cache", with_flag=other)
 
 
 def _validate_flags(flags: argparse.Namespace) -> None:
@@ -140,6 +142,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         with_registry_auth=flags.with_registry_auth,
         resolve_image=parse_image_resolve_mode(flags, "always"),
     )
+    options = with_build_flags(options, flags)
     files = [Path(each) for each in flags.compose_file]
     offer = _create_offer(context, flags)
     if flags.dry_run:
@@ -172,6 +175,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
 def _create_offer(context: Context, flags: argparse.Namespace) -> SetupOffer:
     arguments = [f"--compose-file={each}" for each in flags.compose_file]
     arguments += [f"--env-file={each}" for each in flags.env_file]
+    arguments += [f"--build-secret={each}" for each in flags.build_secret]
     for name in _REPEATED_FLAGS:
         if value := getattr(flags, name.replace("-", "_")):
             arguments += [f"--{name}"] if value is True else [f"--{name}", value]

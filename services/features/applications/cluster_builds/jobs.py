@@ -6,7 +6,7 @@ Both ignore unknown fields, because their versions can differ. The application's
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Struct
@@ -22,6 +22,8 @@ EVENT_BYTES_MAX: Final = 1 << 20
 class Job(Struct, frozen=True, kw_only=True, tag=True):
     version: int = VERSION
     source_bytes: int = 0
+    memory_bytes: int = 0
+    secrets: tuple[str, ...] = ()
     no_cache: bool = False
 
 
@@ -29,8 +31,6 @@ class SourceJob(Job, frozen=True, kw_only=True):
     """Builds a source directory. Most fields are those of ``BuildRequest`` and ``TargetArchitectures``."""
 
     app: str
-    directory_name: str
-    """The name of the source directory, from which a builder can derive the name of a program."""
     deploy_command: str = ""
     retry_command: str = ""
     build_only_files: tuple[str, ...] = ()
@@ -44,7 +44,6 @@ class SourceJob(Job, frozen=True, kw_only=True):
     glibc: dict[str, int] = {}
     executables: tuple[str, ...] = ()
     """The relative paths that the services run, which the result describes."""
-    secrets: tuple[str, ...] = ()
     probe: tuple[str, ...] = ()
     """Python's arguments for loading Django's settings.
 
@@ -54,12 +53,14 @@ class SourceJob(Job, frozen=True, kw_only=True):
 
 class LogLine(Struct, frozen=True, tag=True):
     text: str
+    is_output: bool = False
+    """Whether a build command printed it."""
 
 
 class BuildResult(Struct, frozen=True, kw_only=True, tag=True):
     """Describes an image. Most fields are those of ``PackagedApp``."""
 
-    image_id: str
+    image_id: Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
     platforms: tuple[Platform, ...] = ()
     summaries: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()

@@ -16,7 +16,7 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.interface.deploying import DeployOptions, with_build_options
 from swarmbus.features.releases.interface.stacks import AS_BEFORE, DeployResult, create_api_deployment
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
@@ -58,6 +58,10 @@ async def deploy_directory(
     failure_action: Literal["rollback", "pause"] = "rollback",
     drop_settings: bool = False,
     update_runtimes: bool = False,
+    build: Literal["auto", "cluster", "local"] = "auto",
+    build_memory_bytes: int | None = None,
+    build_secrets: str | Sequence[str] = (),
+    no_cache: bool = False,
     progress: ProgressCallback | None = None,
 ) -> DeployResult:
     """Deploy a directory with a Procfile or stack file as ``swarmctl deploy`` does, and wait until it converges.
@@ -91,7 +95,7 @@ async def deploy_directory(
     )
     deployment = create_api_deployment(
         client,
-        options,
+        with_build_options(options, build, build_memory_bytes, build_secrets, no_cache=no_cache),
         progress,
         environment=environment,
         ttl_s=ttl_s,

@@ -28,6 +28,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
+from swarmbus.features.releases.cli.build_flags import add_build_flags, with_build_flags
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
 from swarmbus.features.releases.workflows.deploying.retained_variables import (
     prepare_removal,
@@ -180,6 +181,7 @@ def _add_deploy_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser)
     _add_keep_order_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, as stack plan does, without deploying")
+    add_build_flags(parser)
     _add_update_runtimes_flag(parser)
     parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag="--dry-run")
     parser.set_defaults(exit_code=False, format=None, json=False)  # Only `stack plan` has these flags.
@@ -195,6 +197,7 @@ def add_source_deploy_flags(parser: CommandParser) -> None:
     _add_drop_settings_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
     add_hidden_flag_alias(parser, "--plan", "--dry-run")
+    add_build_flags(parser)
     _add_update_runtimes_flag(parser)
     _add_shared_plan_flags(parser)
     parser.set_defaults(for_dashboard=False)
@@ -233,6 +236,7 @@ def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> Non
 def _add_plan_arguments(parser: CommandParser) -> None:
     _add_stack_option_arguments(parser)
     _add_shared_plan_flags(parser)
+    add_build_flags(parser)
     parser.set_defaults(update_runtimes=False)
 
 
@@ -304,7 +308,7 @@ def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
             "--name", f"conflicts with the stack name {flags.stack}", flags.name, "specify only one name"
         )
     return replace(
-        _build_environment_options(flags),
+        with_build_flags(_build_environment_options(flags), flags),
         name=flags.name or flags.stack,
         profiles=tuple(flags.profile),
         prune=flags.prune,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarmbus.features.releases.cli.build_flags import with_build_flags
 from swarmbus.features.releases.cli.deploy_command import FailurePrinter, create_deployment, show_plan
 from swarmbus.features.releases.cli.history import print_releases
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags, add_source_deploy_flags
@@ -13,4 +14,5 @@ __all__ = [
     "create_deployment",
     "print_releases",
     "show_plan",
+    "with_build_flags",
 ]

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart, list_stopped_processes
-from swarmbus.features.releases.workflows.planning.build import PackagedApp, Programs, SourceBuildsPart
+from swarmbus.features.releases.workflows.planning.build import (
+    ImageArchive,
+    NodeImage,
+    PackagedApp,
+    Programs,
+    SourceBuild,
+    SourceBuildsPart,
+)
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.providers import (
     DatabaseSetupPlan,
@@ -18,9 +25,12 @@ from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 __all__ = [
     "DatabaseSetupPlan",
     "DeploymentPlan",
+    "ImageArchive",
+    "NodeImage",
     "PackagedApp",
     "Programs",
     "ProviderPlan",
+    "SourceBuild",
     "SourceBuildsPart",
     "StackState",
     "TaskDataPart",

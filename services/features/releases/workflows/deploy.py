@@ -26,6 +26,7 @@ from swarmbus.features.releases.workflows.stack.options import (
     load_stack,
     parse_failure_action,
     read_stack_file,
+    with_build_options,
 )
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Service
@@ -100,6 +101,10 @@ async def deploy_stack(
     failure_action: Literal["rollback", "pause"] = "pause",
     drop_settings: bool = False,
     update_runtimes: bool = False,
+    build: Literal["auto", "cluster", "local"] = "auto",
+    build_memory_bytes: int | None = None,
+    build_secrets: str | Sequence[str] = (),
+    no_cache: bool = False,
     progress: ProgressCallback | None = None,
 ) -> DeployResult:
     """Deploy Compose files as ``swarmctl stack deploy`` does, and wait until every service has converged.
@@ -109,7 +114,7 @@ async def deploy_stack(
     service. ``stable_s`` is how long tasks must run without crashing (default: 15 seconds). ``check_path`` is requested
     from each HTTP port, unless it is None. It defaults to the path of the last deployment, and "default" resets it.
     ``failure_action`` selects whether the leader rolls back a failed release. ``update_runtimes`` bundles the newest
-    patch release of each runtime.
+    patch release of each runtime. ``build`` selects where images are built, and ``build_secrets`` implies the cluster.
 
     Raises DeployFailed if a service fails or rolls back, DeadlineExceeded after ``timeout_s``, InvalidArgument for an
     invalid file or option, and Conflict if another client changes a service during the deployment.
@@ -133,7 +138,7 @@ async def deploy_stack(
     inline = [] if content is None else [(str(Path.cwd() / "<content>"), content)]
     deployment = create_api_deployment(
         client,
-        options,
+        with_build_options(options, build, build_memory_bytes, build_secrets, no_cache=no_cache),
         progress,
         environment=environment,
         ttl_s=ttl_s,

@@ -75,6 +75,7 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE, NODE_VERSION
 from swarmbus.operations.cancelable_process import run_cancelable
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.spec.text_files import read_user_file
 
 DISABLE_VARIABLE: Final = "DISABLE_NODE"
@@ -105,6 +106,11 @@ _LOCAL_PACKAGE: Final = re.compile(r'"file:|@(?:file:|link:|\.\.?/)')
 """Matches a lock file's entry for a local package, which can also be an override or an indirect dependency."""
 _LOCKED_ENGINE: Final = re.compile(r"""\bengines"?: \{[^}]*?\bnode"?: ["']?([^"',}]+)""")
 """Matches the Node.js versions that a package supports, in a lock file of npm or pnpm."""
+_NATIVE_PACKAGES: Final = frozenset({"next", "sharp", "sqlite3", "better-sqlite3", "canvas"})
+"""Common packages that install native modules for only one platform."""
+_OTHER_PLATFORM: Final = re.compile(
+    r"(?im)^(?:npm_config_)?(?:os|cpu|(?:target_)?(?:platform|arch)|omit|optional) ?=|supportedArchitectures"
+)
 _NUMBER_MAX: Final = 99
 _SUGGESTED_MAJOR: Final = 22
 _STANDALONE_TOKENS: Final = frozenset({"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0"})  # noqa: S104
@@ -146,6 +152,28 @@ def prepare_node(request: BuildRequest) -> Toolchain | None:
     if request.is_set(DISABLE_VARIABLE):
         return None
     return (_prepare_package(request) if PACKAGE_JSON in request.files else None) or _prepare_front_end(request)
+
+
+def predict_foreign_modules(request: BuildRequest) -> str:
+    """Return the reason to expect native modules that the nodes can't load, or an empty string if in doubt."""
+    is_custom = request.command or any(name.startswith("node_modules/") for name in request.files)
+    if (
+        is_custom
+        or request.is_set(DISABLE_VARIABLE)
+        or {PACKAGE_JSON, GO_MOD, *DEPENDENCY_FILES} & {*request.files} != {PACKAGE_JSON}
+    ):
+        return ""
+    project = _read_project(request)
+    native = _NATIVE_PACKAGES & {name for each in project.packages.values() for name in each.dependencies}
+    if not native or project.standalone or project.tokens & _OTHER_PROGRAMS or is_static_site(request.start_commands):
+        return ""
+    settings = [_read_registry_settings(request), *map("=".join, {**os.environ, **request.env}.items())]
+    settings += [read_optional_text(request.directory / name) for name in (PACKAGE_JSON, "pnpm-workspace.yaml")]
+    nodes = request.choose_architectures().nodes
+    is_suitable = platform.system() == "Linux" and normalize_architecture(platform.machine()) in nodes
+    if is_suitable or any(map(_OTHER_PLATFORM.search, settings)):
+        return ""
+    return f"{min(native)} has native code, and this computer doesn't run Linux on {' or '.join(nodes)}"
 
 
 def _prepare_front_end(request: BuildRequest) -> Toolchain | None:
@@ -333,7 +361,7 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
     except Unavailable as error:
         remedy = f"install Node.js {wanted}".rstrip() + f" and npm on this computer; or, {MIRROR_HINT}"
         if local is None:
-            missing = FailedPrecondition(f"the application needs Node.js, which is not installed: {error}")
+            missing = UnsuitableHost(f"the application needs Node.js, which is not installed: {error}")
             missing.add_note(remedy)
             raise missing from None
         warnings.append(

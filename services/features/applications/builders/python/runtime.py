@@ -264,7 +264,7 @@ class RuntimeBuilder:
             return
         missing = describe_missing_wheel(package.name, package.label, target, obstacle)
         remedy = f"deploy from a computer with the nodes' architecture and Linux distribution, or {missing.remedy}"
-        plan.unusable.append(missing._replace(remedy=remedy))
+        plan.unusable.append(missing._replace(remedy=remedy, is_host_specific=True))
 
     def _add_own_project(self, plan: RuntimePlan, packages: Sequence[Package], glibc: int) -> None:
         """Install the application itself if it is a package, as Poetry and ``pip install .`` do."""

@@ -7,8 +7,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
+from swarmbus.features.applications.builders.binaries import lacks_compiler
+from swarmbus.features.applications.builders.python.distributions import get_host_architecture
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.packages.python_target import Target
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
 DETAIL_LINES_MAX: Final = 6
 _NODES_LISTED_MAX: Final = 5
@@ -44,6 +47,8 @@ class UnusablePackage(NamedTuple):
     """Whether a wheel for the target would solve the problem."""
     is_changeable: bool = True
     """False if the cause is access to the package or its integrity, which another release must not hide."""
+    is_host_specific: bool = False
+    """Whether another host may be able to compile it."""
 
 
 def describe_missing_wheel(name: str, label: str, target: Target, also: str = "") -> UnusablePackage:
@@ -64,7 +69,8 @@ def describe_failed_build(name: str, label: str, target: Target, stderr: str) ->
     if name == "psycopg2":
         remedy = "replace psycopg2 with psycopg2-binary 2.9 or later, which needs no compiler"
     found = describe_missing_wheel(name, label, target, "building it from source failed")
-    return found._replace(remedy=remedy, detail=summarize_output(stderr))
+    is_host_specific = target.architecture != get_host_architecture() or lacks_compiler(stderr)
+    return found._replace(remedy=remedy, detail=summarize_output(stderr), is_host_specific=is_host_specific)
 
 
 def parse_resolution_error(stderr: str, target: Target) -> UnusablePackage | None:
@@ -124,9 +130,10 @@ def build_unusable_error(
             detail = "".join(f"\n      {line}" for line in each.detail.splitlines())
             lines[f"{each.label} {each.reason.replace('{nodes}', location or 'this computer')}"] = detail
     entries = [f"{line}{':' if detail else ''}{detail}" for line, detail in lines.items()]
-    error = FailedPrecondition(
-        entries[0] if len(entries) == 1 else "\n    ".join(("cannot install these packages:", *entries))
-    )
+    message = entries[0] if len(entries) == 1 else "\n    ".join(("cannot install these packages:", *entries))
+    # An empty architecture is this host's, which only the build commands need.
+    is_local = all(each.is_host_specific or not name for name, packages in unusable.items() for each in packages)
+    error = UnsuitableHost(message, reason=next(iter(lines))) if is_local else FailedPrecondition(message)
     for remedy in dict.fromkeys(each.remedy for packages in unusable.values() for each in packages):
         error.add_note(remedy)
     if unusable.keys() < architectures.nodes.keys():

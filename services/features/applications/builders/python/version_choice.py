@@ -35,6 +35,7 @@ from swarmbus.operations.packages.interpreter_sources import (
 )
 from swarmbus.operations.packages.interpreters import Interpreter
 from swarmbus.operations.packages.python_target import Target
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.operations.packages.uv import UvFailed
 
 VERSION_VARIABLE: Final = "PYTHON_VERSION"
@@ -318,7 +319,7 @@ def _is_too_old(package: Package, minor: int) -> bool:
 
 
 def _installation_error(subject: str, error: Unavailable, remedy: str) -> FailedPrecondition:
-    failed = FailedPrecondition(f"cannot install {subject}: {error}")
+    failed = UnsuitableHost(f"cannot install {subject}: {error}")
     failed.add_note(f"{remedy}; `uv python list` shows the available versions")
     failed.add_note(MIRROR_HINT)
     return failed

@@ -232,7 +232,7 @@ async def _plan(
     else:
         try:
             current = replace(stack.variables, values=stack.variables.values | updated)
-            needs = await fetch_django_needs(context, file, current, needs, state)
+            needs = await fetch_django_needs(context, file, current, needs, state, options)
         except (FailedPrecondition, InvalidArgument):  # The build reports the same error, with its remedy.
             needs = AppNeeds()
         needs = limit_to_offered(needs, offered) if state.has_worked else needs

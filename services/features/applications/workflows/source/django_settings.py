@@ -1,23 +1,18 @@
-"""Loads a Django project's settings on the deploying host, with the runtime, files, and variables of its build."""
+"""Loads a Django project's settings on the host that builds it, with the runtime, files, and variables of its build."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 from collections.abc import Mapping
 from importlib.resources import files
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from threading import Event
 
-from swarmbus.features.applications.builders.build_request import create_build_request
-from swarmbus.features.applications.builders.build_step import build_environment
-from swarmbus.features.applications.builders.packaging import mask_variables, select_build_variables
 from swarmbus.features.applications.builders.python.django import find_manage_script
-from swarmbus.features.applications.builders.python.toolchain import prepare_python
-from swarmbus.features.applications.builders.source_files import copy_files
+from swarmbus.features.applications.builders.python.settings_probe import Probe, open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.features.applications.cluster_builds.jobs import ProbeOutput, encode_line
+from swarmbus.features.applications.cluster_builds.location import run_where_possible
+from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables, start_source_job
 from swarmbus.features.applications.core.app_settings import EffectiveSettings
 from swarmbus.features.applications.core.setup.django_needs import TRIAL_HOST, observe_needs
 from swarmbus.features.applications.core.setup.model import AppState
@@ -25,41 +20,86 @@ from swarmbus.features.applications.detection.command_tokens import list_command
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.source_tree import find_source_files
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
+from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.interface.planning import SourceBuild
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.chosen_port import find_site
-from swarmbus.operations.context import Context
+from swarmbus.operations.confinement import confine_native_processes
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.file import StackFile
 
 
+class _MissingOutput(Exception):
+    """The probe hasn't run with these variables yet."""
+
+
 async def fetch_django_needs(
-    context: Context, file: StackFile, stored: AppVariables, declared: AppNeeds, state: AppState
+    context: Context, file: StackFile, stored: AppVariables, declared: AppNeeds, state: AppState, options: DeployOptions
 ) -> AppNeeds:
     """Return the needs that the site's settings show, or ``declared`` if they can't be loaded. Raises as a build does."""
     site = find_site(file.services)
     if site is None or (build := file.builds.get(site.annotations.name)) is None or build.folder is None:
         return declared
-    allowed = mask_variables(stored.environment, stored.by_operators, is_operator=await context.is_operator())
-    is_masked = "DJANGO_SETTINGS_MODULE" in stored.environment.keys() - allowed.keys()
-    if is_masked or not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
+    if not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
         return declared
-    env, canceled = select_build_variables([site], allowed, dict(build.args)), Event()
-    loop = asyncio.get_running_loop()
+    source, report = (
+        SourceBuild(build, [await _confine_site(context, file)], stored, options),
+        context.output.print_to_stderr,
+    )
 
-    def report(message: str) -> None:
-        loop.call_soon_threadsafe(context.output.print_to_stderr, message)
+    async def is_masked(*, on_cluster: bool) -> bool:
+        return "DJANGO_SETTINGS_MODULE" in (await select_variables(context, source, on_cluster=on_cluster))[1]
 
-    nodes = await context.client.nodes.list(stale=True)
-    request = await asyncio.to_thread(create_build_request, build, env, [site], nodes, context.clock, report, canceled)
-    try:
-        return await asyncio.to_thread(load_django_needs, request, declared, state) or declared
-    finally:
-        canceled.set()
+    async def load_locally() -> AppNeeds | None:
+        if await is_masked(on_cluster=False):
+            return None
+        return await asyncio.to_thread(load_django_needs, request, declared, state)
+
+    async def load_on_cluster() -> AppNeeds | None:
+        if await is_masked(on_cluster=True):
+            return None
+        outputs: dict[bytes, bytes | None] = {}
+
+        def replay(trial: Mapping[str, str]) -> bytes | None:
+            if (line := encode_line(trial)) not in outputs:
+                raise _MissingOutput(line)
+            return outputs[line]
+
+        report("loading Django's settings on the cluster")
+        arguments = await asyncio.to_thread(_build_probe_arguments, request, state)
+        async with start_source_job(context, source, request, report, arguments) as job:
+            while True:  # The decision can't await, so it is repeated after each new output.
+                try:
+                    return _observe(replay, request, declared, state)
+                except _MissingOutput as missing:
+                    (line,) = missing.args
+                await job.send(line)
+                outputs[line] = (await job.read(ProbeOutput)).output
+
+    async with open_request(context, source, report) as request:
+        if request.is_set("DISABLE_COLLECTSTATIC") or await asyncio.to_thread(find_manage_script, request) is None:
+            return declared
+        # The build that follows reports why it runs where it does.
+        return await run_where_possible(options, load_locally, load_on_cluster, lambda _: None) or declared
+
+
+async def _confine_site(context: Context, file: StackFile) -> ServiceSpec:
+    """Return the site with the isolation that the deployment will give it, which selects the build's variables."""
+    existing = {each.name: each.spec for each in await list_stack_services(context, file.name)}
+    quiet = Context(context.client, CallbackReporter(None), context.clock, context.ssh_targets)
+    site = find_site((await confine_native_processes(quiet, file, existing)).services)
+    assert site is not None, "confinement doesn't change ports"
+    return site
 
 
 def load_django_needs(request: BuildRequest, declared: AppNeeds, state: AppState) -> AppNeeds | None:
-    script = None if request.is_set("DISABLE_COLLECTSTATIC") else find_manage_script(request)
-    if script is None or (toolchain := prepare_python(request)) is None or not toolchain.build_path:
-        return None
+    with open_settings_probe(request, _build_probe_arguments(request, state)) as probe:
+        return _observe(probe, request, declared, state)
+
+
+def _build_probe_arguments(request: BuildRequest, state: AppState) -> tuple[str, ...]:
     # Default settings often allow a loopback host, which would hide the variable that a domain needs later.
     host = (
         TRIAL_HOST
@@ -74,21 +114,16 @@ def load_django_needs(request: BuildRequest, declared: AppNeeds, state: AppState
     query = {"command": arguments, "hosts": [host], "url": f"https://{host}", "has_tls": True}
     query["is_new"] = not (state.has_worked or state.has_volumes)
     source = files("swarmbus.features.applications.programs").joinpath("django_probe.py").read_text()
-    argv = (toolchain.build_path[0] / "python", "-Bc", source, json.dumps(query), "")
-    with TemporaryDirectory(prefix="swarmbus-settings-", ignore_cleanup_errors=True) as home:
-        copy = Path(home, "app").resolve()
-        copy_files(request.directory, request.files, copy)
-        own = build_environment([toolchain], {**toolchain.build_env, **request.env}, copy, home)
+    return "-Bc", source, json.dumps(query), ""
 
-        def load(trial: Mapping[str, str]) -> EffectiveSettings:
-            if request.canceled.is_set():
-                return EffectiveSettings(kind="unloadable")
-            env = {**trial, **own, "SWARMBUS_PROBE_BASE": str(copy)}
-            result = subprocess.run(
-                argv, cwd=copy / script.parent, env=env, input=b"", capture_output=True, check=False
-            )
-            return parse_probe_output(result.stdout) or EffectiveSettings(kind="unloadable")
 
-        if (needs := observe_needs(load, declared, has_worked=state.has_worked)) is None:
-            request.report("warning: Django's settings failed to load on this computer, so the setup may be incomplete")
-        return needs
+def _observe(probe: Probe, request: BuildRequest, declared: AppNeeds, state: AppState) -> AppNeeds | None:
+    if (first := probe({})) is None:
+        return None
+
+    def load(trial: Mapping[str, str]) -> EffectiveSettings:
+        return parse_probe_output((probe(trial) or b"") if trial else first) or EffectiveSettings(kind="unloadable")
+
+    if (needs := observe_needs(load, declared, has_worked=state.has_worked)) is None:
+        request.report("warning: Django's settings failed to load before the build, so the setup may be incomplete")
+    return needs

@@ -167,7 +167,7 @@ class Deployment:
         earlier = await list_stack_services(context, file.name, with_retained=True)  # Databases are retained.
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
         async with package_apps(
-            context, file.builds, file.services, existing.values(), planner.snapshot.variables, scope
+            context, file, existing.values(), planner.snapshot.variables, self.options, scope
         ) as programs:
             # Plan before uploading, so that a rejected deployment uploads nothing.
             plan = await planner.build_plan(
@@ -177,7 +177,9 @@ class Deployment:
                 await self._print_summary(file, app, plan, programs)
             for line in format_access(plan, only_new=True):
                 note(line)
-            services = await build_and_push(context, file.builds, file.services, programs, self.observer.build_log)
+            services = await build_and_push(
+                context, file.builds, file.services, programs, self.observer.build_log, self.options
+            )
         file = replace(file, services=services)
         if file.builds or app is not None:
             plan = await planner.refresh_plan(plan, file, exclusive=app is not None)

@@ -7,12 +7,18 @@ runs that image, which must be built and pushed separately.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
-from typing import IO, ClassVar, NamedTuple, Protocol, Self, TextIO
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+)
+from typing import IO, ClassVar, NamedTuple, Protocol, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
@@ -32,7 +38,7 @@ from swarmbus.spec.stack.file import StackFile
 
 
 class ImageArchive(Protocol):
-    """An image on this host. Leaving its context deletes its temporary files."""
+    """An image on this host."""
 
     @property
     def image_id(self) -> str: ...
@@ -42,9 +48,53 @@ class ImageArchive(Protocol):
 
     def open_archive(self) -> AbstractContextManager[IO[bytes]]: ...
 
-    def __enter__(self) -> Self: ...
 
-    def __exit__(self, kind: object, error: object, trace: object) -> None: ...
+class NodeImage:
+    """An image in a build task, which occupies its node until the image is stored or released."""
+
+    def __init__(
+        self,
+        image_id: str,
+        platforms: tuple[Platform, ...],
+        store: Callable[[str], Awaitable[tuple[int, str]]],
+        release: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.image_id = image_id
+        self.platforms = platforms
+        self.release = release
+        self._store = store
+        self._stored: tuple[int, str] | None = None
+
+    async def store(self) -> tuple[int, str]:
+        """Move the image to the image store, once. Return the port at which nodes pull it, and its digest."""
+        if self._stored is None:
+            self._stored = await self._store(self.image_id)
+            await self.release()
+        return self._stored
+
+
+class SourceBuild(NamedTuple):
+    """A source directory to build. The last fields are the arguments of ``package_apps``."""
+
+    build: ImageBuildOptions
+    owners: Sequence[ServiceSpec]
+    """The services that run it."""
+    variables: AppVariables
+    options: DeployOptions
+    existing: Collection[ServiceSpec] = ()
+    scope: HintScope | None = None
+
+    @property
+    def stack(self) -> str:
+        return self.owners[0].annotations.labels.get(STACK_LABEL, "")
+
+    @property
+    def is_confined(self) -> bool:
+        return all(is_confined(each.task) for each in self.owners)
+
+    @property
+    def deploy_command(self) -> str:
+        return self.scope.format_deploy_command(self.stack) if self.scope else ""
 
 
 REPORTED_UPLOAD_BYTES = 1_000_000
@@ -54,7 +104,7 @@ REPORTED_UPLOAD_BYTES = 1_000_000
 class PackagedApp(NamedTuple):
     """An application that is packaged and ready to upload."""
 
-    program: ImageArchive
+    program: ImageArchive | NodeImage
     tag: str
     """The image tag in the cluster.
 
@@ -85,11 +135,7 @@ class SourceBuildsPart(FeaturePart, frozen=True, kw_only=True):
     MODULE: ClassVar[str] = "source_builds"
 
     warn_about_files: Callable[[Context, Mapping[str, ImageBuildOptions], bool], Awaitable[None]]
-    package_directory: Callable[
-        [Context, ImageBuildOptions, Sequence[ServiceSpec], Collection[ServiceSpec], AppVariables, HintScope | None],
-        Awaitable[PackagedApp],
-    ]
-    """Takes a directory's build and the services that run it, followed by the last arguments of ``package_apps``."""
+    package_directory: Callable[[Context, SourceBuild], AbstractAsyncContextManager[PackagedApp]]
 
 
 async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool) -> None:
@@ -113,11 +159,13 @@ async def check_may_upload(context: Context, file: StackFile) -> None:
 @asynccontextmanager
 async def package_apps(
     context: Context,
-    builds: Mapping[str, ImageBuildOptions],
-    specs: Sequence[ServiceSpec],
+    file: StackFile,
     existing: Collection[ServiceSpec],
     variables: AppVariables,
+    options: DeployOptions,
     scope: HintScope | None = None,
+    *,
+    is_dry_run: bool = False,
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs.
 
@@ -125,13 +173,16 @@ async def package_apps(
     ``scope`` is that of an application's deployment, and None for a stack.
     """
     found: dict[ImageBuildOptions, PackagedApp] = {}
-    with ExitStack() as stack:
-        for build in builds.values():
+    async with AsyncExitStack() as stack:
+        for build in file.builds.values():
             if build.folder is not None and build not in found:
-                owners = [spec for spec in specs if builds.get(spec.annotations.name) == build]
+                # A node runs one build at a time, so the previous image can't wait there for the plan.
+                for earlier in (each.program for each in found.values() if isinstance(each.program, NodeImage)):
+                    await (earlier.release() if is_dry_run else earlier.store())
+                owners = [spec for spec in file.services if file.builds.get(spec.annotations.name) == build]
                 (part,) = load_parts(SourceBuildsPart)
-                one = await part.package_directory(context, build, owners, existing, variables, scope)
-                found[build] = one._replace(program=stack.enter_context(one.program))
+                source = SourceBuild(build, owners, variables, options, existing, scope)
+                found[build] = await stack.enter_async_context(part.package_directory(context, source))
         yield found
 
 
@@ -141,6 +192,7 @@ async def build_and_push(
     specs: Sequence[ServiceSpec],
     programs: Programs,
     log: TextIO | None,
+    options: DeployOptions,
 ) -> tuple[ServiceSpec, ...]:
     """Build and upload each image once, and return the specs with the resulting images.
 
@@ -156,13 +208,13 @@ async def build_and_push(
     images: dict[str, tuple[str, RegistryImage]] = {}
     for key, services in folders.items():
         images |= dict.fromkeys(services, await _upload_app(context, programs[key], builds[services[0]].image))
-    for options, services in users.items():
+    for arguments, services in users.items():
         names = [builds[service].image for service in services]
         context.output.print_to_stderr(f"building {', '.join(names)}")
         owners = [each for each in specs if each.annotations.name in services]
         platform = choose_image_platform(await context.client.nodes.list(stale=True), owners)
         flags = [arg for name in names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
-        await build_image(names[0], *flags, *options, output=log)
+        await build_image(names[0], *flags, *["--no-cache"] * options.no_cache, *arguments, output=log)
         stack = specs[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
         references, found = await push.push_image(context, *names, stack=stack)
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
@@ -179,6 +231,14 @@ async def build_and_push(
 async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple[str, RegistryImage]:
     """Upload an application's files to the nodes, and return its reference in the cluster."""
     program = packed.program
+    port, digest = await (
+        program.store() if isinstance(program, NodeImage) else _upload_archive(context, program, packed.stack)
+    )
+    reference = push.build_cluster_image_reference(f"{name}:{packed.tag}", port, packed.stack)
+    return reference, RegistryImage(digest=digest, platforms=program.platforms)
+
+
+async def _upload_archive(context: Context, program: ImageArchive, stack: str) -> tuple[int, str]:
     with program.open_archive() as archive:
         sizes = read_layer_sizes(archive)
 
@@ -187,14 +247,8 @@ async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple
         if missing >= REPORTED_UPLOAD_BYTES:
             context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
-    port, digest = await push.upload_image(
-        context,
-        push.ImageUploadSource(program.image_id, program.open_archive),
-        notify=report_upload_size,
-        stack=packed.stack,
-    )
-    return push.build_cluster_image_reference(f"{name}:{packed.tag}", port, packed.stack), RegistryImage(
-        digest=digest, platforms=program.platforms
+    return await push.upload_image(
+        context, push.ImageUploadSource(program.image_id, program.open_archive), notify=report_upload_size, stack=stack
     )
 
 

@@ -1,0 +1,32 @@
+"""Builds and describes an application's image, on the deploying host or in a build task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from swarmbus.features.applications.builders import packaging
+from swarmbus.features.applications.builders.app_image import PackedApplication
+from swarmbus.features.applications.builders.architectures import describe_executables, lacks_python
+from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
+from swarmbus.features.applications.cluster_builds.jobs import BuildResult
+
+
+def build_app_image(
+    request: BuildRequest, executables: Iterable[str], extra: Sequence[Toolchain] = ()
+) -> tuple[PackedApplication, BuildResult]:
+    """Build an image. The ``extra`` toolchains only affect the build commands."""
+    toolchains = packaging.prepare_toolchains(request)
+    built, files = packaging.build_app_files(request, [*toolchains, *extra])
+    packaging.check_app_binaries(request, built, files, toolchains)
+    image = packaging.pack_app_files(built, files, toolchains)
+    return image, BuildResult(
+        image_id=image.image_id,
+        platforms=image.platforms,
+        summaries=tuple(each.summary for each in toolchains),
+        warnings=tuple(x for each in toolchains for x in each.warnings),
+        advice=tuple(x for each in toolchains for x in each.advice),
+        runtimes=", ".join(each.version for each in toolchains if each.version),
+        pins={key: value for each in toolchains for key, value in each.pins.items()},
+        has_new_runtime=lacks_python([x for each in toolchains for paths in each.runtimes.values() for x in paths]),
+        executables=describe_executables(built, set(executables).intersection(files)),
+    )

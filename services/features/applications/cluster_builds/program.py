@@ -1,0 +1,167 @@
+"""The program in a build task: receives a job and its source, runs the builders, and offers the image to the leader."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.features.applications.builders.architectures import TargetArchitectures
+from swarmbus.features.applications.builders.image_build import build_app_image
+from swarmbus.features.applications.builders.python.settings_probe import open_settings_probe
+from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
+from swarmbus.features.applications.cluster_builds.export import offer_image
+from swarmbus.features.applications.cluster_builds.jobs import (
+    EVENT_BYTES_MAX,
+    VERSION,
+    BuildEvent,
+    BuildFailure,
+    LogLine,
+    ProbeOutput,
+    SourceJob,
+    encode_line,
+)
+from swarmbus.features.applications.cluster_builds.source_archive import extract_source
+from swarmbus.features.applications.core.build_hints import hints_for_app, retrying_with
+from swarmbus.features.releases.interface.values import mask_secrets
+from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
+from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.files import READ_BYTES
+from swarmbus.operations.packages.build_cache import get_cache_directory
+
+_TEXT_LENGTH_MAX: Final = 64 << 10
+_LIMIT_CHECK_S: Final = 0.75
+"""The delay before a failure is reported. If a limit caused it, the agent stops the task first, and names the limit."""
+_HEAP_SHARE: Final = 0.75
+"""The part of the memory limit for the heap of Node.js, which otherwise derives its size from the node's memory."""
+
+
+class _Channel:
+    """The connection to the client."""
+
+    def __init__(self, stdin: IO[bytes], stdout: IO[bytes]) -> None:
+        self.input = stdin
+        self._output = stdout
+        self.secrets: dict[str, str] = {}
+        """The values of the build's secrets, by variable name."""
+
+    def send(self, event: BuildEvent) -> None:
+        self._output.write(encode_line(event))
+        self._output.flush()
+
+    def report(self, text: str, *, is_output: bool = False) -> None:
+        for line in text.removesuffix("\n").split("\n"):
+            self.send(LogLine(self.mask(line), is_output))
+
+    def mask(self, text: str) -> str:
+        return mask_secrets(text, self.secrets.values())[:_TEXT_LENGTH_MAX]
+
+    def fail(self, error: SwarmError) -> None:
+        time.sleep(_LIMIT_CHECK_S)  # noqa: TID251 - the task cannot observe the check
+        mask = self.mask
+        problems = tuple(
+            replace(x, path=mask(x.path), reason=mask(x.reason), value=mask(x.value), hint=mask(x.hint))
+            for x in error.details.problems
+        )
+        notes = tuple(map(mask, getattr(error, "__notes__", ())))
+        self.send(BuildFailure(code=error.code, message=mask(error.message), notes=notes, problems=problems))
+
+
+def main(cache: str = CACHE_DIR) -> int:
+    """Run one job, and wait until the client closes the input."""
+    channel = _Channel(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
+    # A child process that inherits the standard streams must not read or write messages.
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)
+    with ExitStack() as resources:
+        try:
+            job = _read_job(channel.input)
+            for variable, name in (("HOME", "home"), ("XDG_CACHE_HOME", "xdg"), ("TMPDIR", "tmp")):
+                os.environ[variable] = os.path.join(cache, name)
+                os.makedirs(os.environ[variable], exist_ok=True)
+            channel.secrets = _read_secrets(job.secrets)
+            directory = Path("source").absolute()
+            _run_job(job, directory, _receive_source(channel.input, job.source_bytes, directory), channel, resources)
+        except SwarmError as error:
+            channel.fail(error)
+        except OSError as error:
+            channel.fail(FailedPrecondition(f"the build failed: {error}"))
+        while channel.input.read(READ_BYTES):
+            pass
+    return 0
+
+
+def _read_job(stream: IO[bytes]) -> SourceJob:
+    try:
+        job = msgspec.json.decode(stream.readline(), type=SourceJob)
+    except msgspec.DecodeError:
+        job = None
+    if job is None or job.version > VERSION:
+        error = FailedPrecondition("the node has an earlier version, which cannot run this build")
+        error.add_note("run `swarmctl node upgrade`, or deploy with --build local")
+        raise error
+    return job
+
+
+def _read_secrets(names: Sequence[str]) -> dict[str, str]:
+    found = {}
+    for name in names:
+        value = os.fsdecode(Path(os.environ["SWARMBUS_SECRETS_DIR"], name).read_bytes()).rstrip("\r\n")
+        if "\0" in value:
+            raise FailedPrecondition(f"build secret {name} must be text, because it becomes a variable")
+        found[re.sub(r"\W", "_", name).upper()] = value
+    return found
+
+
+def _receive_source(stream: IO[bytes], size: int, directory: Path) -> list[str]:
+    with TemporaryFile() as archive:
+        while archive.tell() < size:
+            if not archive.write(stream.read(min(READ_BYTES, size - archive.tell()))):
+                raise Unavailable("the upload of the source was interrupted")
+        archive.seek(0)
+        return extract_source(archive, directory)
+
+
+def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Channel, resources: ExitStack) -> None:
+    """Send the job's result. ``resources`` stays open until the client has finished."""
+    os.environ.update(channel.secrets)  # The builders find registry credentials there.
+    request = BuildRequest(
+        directory=directory,
+        files=[name for name in files if name not in job.build_only_files],
+        build_only_files=job.build_only_files,
+        command=job.command,
+        env={name: value for name, value in job.env.items() if name not in channel.secrets},
+        start_commands=job.start_commands,
+        choose_architectures=lambda: TargetArchitectures(job.nodes, job.services, job.glibc),
+        cache=get_cache_directory(),
+        clock=SystemClock(),
+        report=channel.report,
+        log=partial(channel.report, is_output=True),
+        updates_runtimes=job.updates_runtimes,
+        no_cache=job.no_cache,
+        pins=job.pins,
+    )
+    resources.enter_context(hints_for_app(job.app, job.deploy_command))
+    resources.enter_context(retrying_with(lambda: job.retry_command))
+    if job.probe:
+        with open_settings_probe(request, job.probe) as probe:
+            for line in channel.input:
+                output = probe(msgspec.json.decode(line, type=dict[str, str]))
+                channel.send(ProbeOutput(output and output[-EVENT_BYTES_MAX // 2 :]))
+        return
+    # These variables aren't in the cache key, because the limit differs for each build.
+    heap = {"NODE_OPTIONS": f"--max-old-space-size={int(job.memory_bytes * _HEAP_SHARE) >> 20}"}
+    task = Toolchain(summary="", host_env=heap | channel.secrets, cache_key=" ".join(sorted(channel.secrets)))
+    image, result = build_app_image(request, job.executables, [task])
+    offer_image(image.image_id, resources.enter_context(resources.enter_context(image).open_archive()))
+    channel.send(replace(result, warnings=tuple(map(channel.mask, result.warnings))))

@@ -1,0 +1,99 @@
+"""Prepares the build of a source directory, for this computer or for a node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from threading import Event
+
+from msgspec.structs import replace
+
+from swarmbus.features.applications.builders.architectures import list_command_executables
+from swarmbus.features.applications.builders.build_request import create_build_request
+from swarmbus.features.applications.builders.packaging import mask_variables, select_build_variables
+from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.features.applications.cluster_builds.client import RunningJob, start_job
+from swarmbus.features.applications.cluster_builds.jobs import SourceJob
+from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
+from swarmbus.features.applications.core.build_hints import format_retry_command
+from swarmbus.features.releases.interface.planning import SourceBuild
+from swarmbus.kit.model.attachments import list_attachments
+from swarmbus.operations.context import Context
+
+
+async def select_variables(
+    context: Context, source: SourceBuild, *, on_cluster: bool
+) -> tuple[dict[str, str], list[str]]:
+    """Return a build's variables, and the names of those whose values are masked.
+
+    An operator's variable can run code, which is harmless only if both the build and its output are confined.
+    """
+    stored = source.variables
+    untrusted = () if on_cluster and source.is_confined else stored.by_operators
+    allowed = mask_variables(stored.environment, untrusted, is_operator=await context.is_operator())
+    attached = {name for spec in source.owners for each in list_attachments(spec) for name in each.variables}
+    env = select_build_variables(source.owners, allowed, dict(source.build.args), attached)
+    return env, sorted(name for name, value in stored.environment.items() if allowed.get(name) != value)
+
+
+@asynccontextmanager
+async def open_request(
+    context: Context, source: SourceBuild, report: Callable[[str], None]
+) -> AsyncIterator[BuildRequest]:
+    """Yield the request for a build in a thread, which is canceled when the context exits."""
+    env, _ = await select_variables(context, source, on_cluster=False)
+    nodes, canceled, loop = await context.client.nodes.list(stale=True), Event(), asyncio.get_running_loop()
+
+    def report_from_thread(message: str) -> None:
+        loop.call_soon_threadsafe(report, message)
+
+    try:
+        request = await asyncio.to_thread(
+            create_build_request, source.build, env, source.owners, nodes, context.clock, report_from_thread, canceled
+        )
+        yield replace(request, no_cache=source.options.no_cache)
+    finally:
+        canceled.set()
+
+
+@asynccontextmanager
+async def start_source_job(
+    context: Context,
+    source: SourceBuild,
+    request: BuildRequest,
+    report: Callable[[str], None],
+    probe: tuple[str, ...] = (),
+) -> AsyncIterator[RunningJob]:
+    """Send a request to a node. This runs none of the application's code, and needs no language runtime."""
+    target = await asyncio.to_thread(request.choose_architectures)
+    env, _ = await select_variables(context, source, on_cluster=True)
+    constraints = [set(each.task.placement.constraints) for each in source.owners]
+    needs = BuildNeeds(
+        stack=source.stack,
+        is_trusted=not source.is_confined,
+        architectures=tuple(target.nodes),
+        constraints=tuple(sorted(set.intersection(*constraints))),
+        memory=source.options.build_memory_bytes,
+        secrets=source.options.build_secrets,
+    )
+    job = SourceJob(
+        app=source.stack,
+        deploy_command=source.deploy_command,
+        retry_command=format_retry_command(source.deploy_command or "swarmctl deploy"),
+        build_only_files=tuple(request.build_only_files),
+        command=request.command,
+        env=env,
+        start_commands=tuple(request.start_commands),
+        updates_runtimes=request.updates_runtimes,
+        no_cache=request.no_cache,
+        pins=dict(request.pins),
+        nodes=dict(target.nodes),
+        services=target.services,
+        glibc=dict(target.glibc),
+        executables=list_command_executables(source.owners),
+        probe=probe,
+    )
+    files = (*request.files, *request.build_only_files)
+    async with start_job(context, needs, job, request.directory, files, report) as running:
+        yield running
