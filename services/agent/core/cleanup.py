@@ -27,6 +27,8 @@ class Retention:
     """The images that only a rollback needs."""
     stored: frozenset[str] = frozenset()
     """The needed images that are known to be complete in an image store, so that they can be unpacked again."""
+    stacks: frozenset[str] | None = None
+    """The stacks that have services, if the leader has listed them."""
     is_urgent: bool = False
     """Whether to free everything possible, because a disk is low or a user requested it."""
 

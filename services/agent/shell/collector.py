@@ -104,4 +104,7 @@ class DiskCollector:
         current = current.union(listed.current)
         rollback = frozenset(listed.rollback) - current
         stored = frozenset(self._stored_images())
-        return Retention(is_known=True, current=current, rollback=rollback, stored=stored, is_urgent=is_urgent)
+        stacks = None if listed.stacks is None else frozenset(listed.stacks)
+        return Retention(
+            is_known=True, current=current, rollback=rollback, stored=stored, stacks=stacks, is_urgent=is_urgent
+        )

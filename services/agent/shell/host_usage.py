@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from swarmbus.agent.taskd.cgroups import measure_memory_headroom
 from swarmbus.kit.messages.host_usage import HostUsage
 
 TICKS_PER_CPU_MIN = 20
@@ -33,6 +34,7 @@ class HostUsageMeter:
                 busy_millicpus=round(1000 * cpus * share),
                 memory_bytes=memory,
                 used_memory_bytes=memory - available,
+                available_memory_bytes=min(available, measure_memory_headroom()),
             )
         self._previous_ticks = busy, total
         return self._latest

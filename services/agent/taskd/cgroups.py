@@ -23,6 +23,7 @@ _TreeFields = tuple[str, int, list[str]]
 LIMITS = ("cpu", "memory", "pids")
 _LIMIT_FILES = {1: "memory.limit_in_bytes", 2: "memory.max"}
 """The name of the memory limit file, by cgroup version."""
+_LOWEST_IO_WEIGHTS = (("io.weight", "1"), ("io.bfq.weight", "1"), ("blkio.weight", "10"), ("blkio.bfq.weight", "1"))
 _PERIOD_US = 100_000
 _QUOTA_US_MIN = 1_000
 _BILLION = 1_000_000_000
@@ -123,7 +124,11 @@ class TaskCgroups:
 
     def make(self, spec: TaskSpec) -> None:
         """Create the groups and set the limits. Raises OSError."""
+        if spec.background and (missing := NodeCgroups(self._trees).unenforced_limits):
+            raise OSError(f"the {missing[0]} cgroup controller is unavailable")
         for tree, path in self._paths:
+            if spec.background:
+                _create_background_cgroup(tree)
             os.makedirs(path, exist_ok=True)
             for name, value in _build_limit_settings(tree, spec):
                 _write_file(f"{path}/{name}", value)
@@ -133,6 +138,8 @@ class TaskCgroups:
                 # Keep the task from swapping. Without swap accounting, the file is absent and can't be created.
                 with suppress(FileNotFoundError, PermissionError):
                     _write_file(f"{path}/{name}", str(limit))
+                if spec.background and not os.path.exists(f"{path}/{name}"):
+                    _prevent_unaccounted_swap(tree, path)
 
     def list_pids(self) -> list[int]:
         pids: set[int] = set()
@@ -233,9 +240,22 @@ class NodeCgroups:
             return "cgroup"
         return "freezer" if any("freezer" in tree.controllers for tree in self._trees) else "process-group"
 
-    def get_task_cgroups(self, task_id: str) -> TaskCgroups:
-        """Return a task's groups, whether or not they have been created."""
-        return TaskCgroups(self._trees, task_id)
+    def get_task_cgroups(self, task_id: str, *, background: bool = False) -> TaskCgroups:
+        """Return a task's groups, whether or not they have been created.
+
+        A weight counts only among siblings. Background tasks therefore have their own parent, alongside that of the
+        other tasks, so that they also yield to the node's processes and to containers.
+        """
+        if not background or not self._trees:
+            return TaskCgroups(self._trees, task_id)
+        name = os.path.basename(self._trees[0].base)
+        disks = (
+            CgroupHierarchy(f"{each.own}/{name}", 1, each.controllers)
+            for each in _read_own_cgroup_mounts()
+            if each.controllers == {"blkio"} and os.access(each.own, os.W_OK)
+        )
+        trees = tuple(tree._replace(base=f"{tree.base}-background") for tree in (*self._trees, *disks))
+        return TaskCgroups(trees, task_id, is_ours=False)
 
     def group_from_json(self, value: object, task_id: str) -> TaskCgroups:
         """Return a task's groups that an earlier taskd created, possibly in other hierarchies."""
@@ -262,12 +282,53 @@ class NodeCgroups:
 def available_memory() -> int:
     """Return the memory available to taskd and its tasks: the host's, or an enclosing group's limit if that is lower."""
     limit = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return max(min([limit, *(each for _, each in _list_memory_limits())]), 1)
+
+
+def measure_memory_headroom() -> int:
+    """Return how much more memory the tasks can use before a cgroup that encloses the node reaches its limit."""
+    headroom = available_memory()
+    for directory, limit in _list_memory_limits():
+        with suppress(OSError, ValueError):
+            files = CgroupUsageFiles.find([directory])
+            key = b"active_file" if files.memory.endswith(".current") else b"total_active_file"
+            used = (files.read_memory_bytes() or 0) - read_counter(f"{directory}/memory.stat", key)
+            headroom = min(headroom, limit - used)
+    return max(headroom, 1)
+
+
+@cache
+def _list_memory_limits() -> tuple[tuple[str, int], ...]:
+    """Return the cgroups that enclose this process and have a memory limit, with their limits."""
+    found = []
     for mount in _read_own_cgroup_mounts():
         for directory in _iter_path_and_parents(mount.own, mount.path):
-            # Skip cgroups that have no limit file, or whose limit is "max" (unlimited).
+            # Skip cgroups that have no limit file, or no limit: that is "max" in v2, and a huge number in v1.
             with suppress(OSError, ValueError):
-                limit = min(limit, int(_read_file(f"{directory}/{_LIMIT_FILES[mount.version]}")))
-    return max(limit, 1)
+                if (limit := int(_read_file(f"{directory}/{_LIMIT_FILES[mount.version]}"))) < 1 << 60:
+                    found.append((directory, limit))
+    return tuple(found)
+
+
+def _create_background_cgroup(tree: CgroupHierarchy) -> None:
+    os.makedirs(tree.base, exist_ok=True)
+    if tree.version == 2 and tree.controllers:
+        _delegate_controllers(tree.base)
+        with suppress(OSError):
+            _write_file(f"{os.path.dirname(tree.base)}/cgroup.subtree_control", "+io")
+    if "cpu" in tree.controllers:
+        name, weight = ("cpu.weight", "1") if tree.version == 2 else ("cpu.shares", "2")
+        _write_file(f"{tree.base}/{name}", weight)
+    for name, weight in _LOWEST_IO_WEIGHTS:
+        with suppress(OSError):  # Each file exists only if the kernel has the matching I/O scheduler.
+            _write_file(f"{tree.base}/{name}", weight)
+
+
+def _prevent_unaccounted_swap(tree: CgroupHierarchy, path: str) -> None:
+    if tree.version == 1:
+        _write_file(f"{path}/memory.swappiness", "0")
+    elif os.path.exists("/proc/swaps") and _read_file("/proc/swaps").count("\n") > 1:
+        raise OSError("the kernel cannot limit swap: boot the node with swapaccount=1")
 
 
 def _read_own_cgroup_mounts() -> tuple[Mount, ...]:

@@ -66,6 +66,11 @@ class TaskSpec(NamedTuple):
 
     The file has the same format as ``/proc/<pid>/environ``.
     """
+    background: bool = False
+    """Whether the task gets the lowest CPU and I/O weights, and fails to start unless all of its limits are enforced.
+
+    An earlier taskd rejects the field, as it does every unknown one.
+    """
 
 
 class Exit(NamedTuple):

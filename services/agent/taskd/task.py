@@ -76,7 +76,7 @@ class Task:
         self.on_end: list[Callable[[Task], None]] = []
         self.on_log: list[Callable[[], None]] = []
         self._host = host
-        self._group = host.cgroups.get_task_cgroups(spec.id)
+        self._group = host.cgroups.get_task_cgroups(spec.id, background=spec.background)
         self._start_time = 0
         self._session = 0
         self._dropped_bytes = 0

@@ -18,6 +18,8 @@ class NeededImageList(Value, frozen=True, kw_only=True):
     has_cluster_store: bool = True
     has_stack_store: bool = True
     """Whether each store's service exists. If not, the store's files may be those of a cluster that awaits a restore."""
+    stacks: tuple[str, ...] | None = None
+    """The stacks that have services, whose build caches nodes retain. None if unknown."""
 
 
 class ImageReport(Value, frozen=True, kw_only=True):

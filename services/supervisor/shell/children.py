@@ -23,6 +23,7 @@ from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 from swarmbus.kit.messages.supervise import ProcessStatus
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.processes import set_descriptor_limits, watch_exit
+from swarmbus.kit.runtime.host.registry_settings import export_registry_settings
 from swarmbus.kit.runtime.log import Log
 from swarmbus.supervisor.core.child import (
     ChildDisconnected,
@@ -252,6 +253,7 @@ def child_environment(settings: Mapping[str, str], release: Path = INSTALLED) ->
     The children import their code from ``release``, and fall back to the installation if that doesn't exist.
     """
     inherited = {name: value for name, value in os.environ.items() if _is_inherited_env_var(name)}
+    inherited |= export_registry_settings(os.environ)
     python_path = os.pathsep.join(dict.fromkeys((str(release), str(INSTALLED))))
     variables = {f"{ENVIRONMENT_PREFIX}{name.upper()}": value for name, value in settings.items()}
     return {**inherited, "PYTHONPATH": python_path, "PYTHONUTF8": "1", **variables}

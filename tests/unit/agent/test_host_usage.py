@@ -18,7 +18,9 @@ def test_host_usage_is_averaged_since_previous_sample(tmp_path: Path) -> None:
     write_proc(tmp_path, user=100, idle=9000)
     assert meter.measure() is None
     write_proc(tmp_path, user=850, idle=9200, iowait=50)
-    expected = HostUsage(cpus=2, busy_millicpus=1500, memory_bytes=4 << 20, used_memory_bytes=3 << 20)
+    expected = HostUsage(
+        cpus=2, busy_millicpus=1500, memory_bytes=4 << 20, used_memory_bytes=3 << 20, available_memory_bytes=1 << 20
+    )
     assert meter.measure() == expected
     assert meter.measure() == expected, "an interval that is too short must repeat the previous result"
 

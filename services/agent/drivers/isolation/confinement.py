@@ -47,10 +47,13 @@ from swarmbus.agent.taskd.launch import (
 from swarmbus.agent.taskd.records import TaskSpec, User
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR, SCRATCH_DIR, is_build_task, is_root_build
 from swarmbus.kit.model.workloads.confinement import find_confinement_problems, normalize_mount_target
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 HELPER_THREADS_MAX: Final = 2048
+BUILD_MOUNT_POINT: Final = "disk"
+"""Where a build's own file system is mounted in its task's directory."""
 _SOFTWARE: Final = tuple(map(Path, ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")))
 _SHARED_FILES: Final = (
     "alternatives", "ca-certificates", "crypto-policies", "debian_version", "fonts", "gai.conf", "java*",
@@ -139,9 +142,10 @@ def build_confined_sandbox_command(
     writable = {work_dir: not container.read_only, **dict.fromkeys(visible, False)}
     writable |= {volume: not container.mounts[index].read_only for index, volume in volumes.items()}
     _check_mount_points(container.mounts, (*software, *writable))
+    if is_build_task(bundle.spec.task) and any(each.is_relative_to(CACHE_DIR) for each in (*software, *writable)):
+        raise Rejected(f"cannot build on a node that has its installation or state in {CACHE_DIR}")
     args = [*build_private_root_args(container.hostname or bundle.id)]
-    for path in map(Path, ("/tmp", "/var/tmp")):  # noqa: S108 - these paths are inside the sandbox, not on the host
-        args += [*parent_directory_args(path), "--perms", "1777", "--tmpfs", str(path)]
+    args += _build_temporary_directory_args(bundle, work_dir.with_name(BUILD_MOUNT_POINT))
     args += ["--perms", "0755", "--dir", "/run"]
     # Add the spec's mounts first, because the task's other directories may be inside those mounts.
     for mount in container.mounts:
@@ -167,6 +171,17 @@ def build_confined_sandbox_command(
     for source, target, is_writable in binds:
         args += [*parent_directory_args(target), "--bind" if is_writable else "--ro-bind", str(source), str(target)]
     return (*args, "--remount-ro", "/", "--chdir", "/", "--")
+
+
+def _build_temporary_directory_args(bundle: TaskBundle, disk: Path) -> Iterator[str]:
+    is_build = is_build_task(bundle.spec.task)
+    source = ("--bind", str(disk / "tmp")) if is_build else ("--perms", "1777", "--tmpfs")
+    for path in map(Path, ("/tmp", "/var/tmp")):  # noqa: S108 - these paths are inside the sandbox, not on the host
+        yield from (*parent_directory_args(path), *source, str(path))
+    if is_build:
+        yield from ("--bind", str(disk / "cache"), CACHE_DIR, "--bind", str(disk / "build"), SCRATCH_DIR)
+        if not is_root_build(bundle.spec.task):
+            yield from ("--remount-ro", "/proc")  # The build must not lower its OOM score.
 
 
 def build_confined_helper_command(uid: int, directory: Path, visible: Iterable[Path]) -> tuple[str, ...]:

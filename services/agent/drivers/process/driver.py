@@ -6,6 +6,7 @@ in ``<state-dir>/worker``:
 
 - ``tasks/<task id>``: taskd's files, which are the spec, process record, log, and exit record.
 - ``programs/``: cached files of deployed applications (``app_cache.py``).
+- ``build-caches/``: the file systems of earlier builds (``builds/disks.py``).
 - ``runtimes/``: installed runtimes (``runtime_cache.py``).
 - ``process/<task id>``: the driver's files, which are ``prepared.json`` and the task's working directory (``work``).
 - ``taskd.log``: taskd's own log.
@@ -36,8 +37,10 @@ from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.confinement import find_missing_requirement
 from swarmbus.agent.drivers.local_volumes import restrict_volumes_directory
 from swarmbus.agent.drivers.process import task as process_task
+from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requirement
+from swarmbus.agent.drivers.process.builds.task import BuildController
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
-from swarmbus.agent.drivers.process.spec import OPTIONS
+from swarmbus.agent.drivers.process.spec import BUILD_CACHE, OPTIONS
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.state_access import grant_earlier_tasks_access, grant_tasks_access
 from swarmbus.agent.drivers.process.storage import ProcessStorage
@@ -47,6 +50,7 @@ from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
@@ -133,7 +137,7 @@ class ProcessDriver:
         )
 
     def options(self) -> tuple[Option, ...]:
-        return OPTIONS
+        return (*OPTIONS, BUILD_CACHE)
 
     async def fingerprint(self) -> AsyncGenerator[Fingerprint]:
         """Yield the driver's health and the resource limits that taskd can't enforce.
@@ -185,6 +189,8 @@ class ProcessDriver:
             await asyncio.to_thread(self._state.storage.free, retention)
 
     def _create_controller(self, task_id: TaskId, bundle: TaskBundle | None) -> process_task.ProcessController:
+        if bundle is not None and is_build_task(bundle.spec.task):
+            return BuildController(task_id, bundle, self._state)
         return process_task.ProcessController(task_id, bundle, self._state)
 
     def _owns_task(self, task_id: str) -> bool:
@@ -197,6 +203,8 @@ class ProcessDriver:
             version = await state.client.get_version_and_capabilities()
         except Unavailable as error:
             return Fingerprint(healthy=False, reason=error.message)
+        no_confinement = find_missing_requirement(state.no_sandbox)
+        no_limits = f"there is no {version.unenforced[0]} cgroup controller" if version.unenforced else ""
         return Fingerprint(
             healthy=True,
             version=str(version.protocol),
@@ -204,7 +212,8 @@ class ProcessDriver:
                 "process.kill_by": version.kill_by,
                 "process.secrets_in": "memory" if state.files.in_memory else "disk",
                 "process.sandbox": state.no_sandbox or "yes",
-                "process.confinement": find_missing_requirement(state.no_sandbox) or "yes",
+                "process.confinement": no_confinement or "yes",
+                "process.builds": no_confinement or no_limits or find_missing_disk_requirement() or "yes",
                 "process.users": "any" if can_switch_users() else "own",
             },
             unenforced=version.unenforced,

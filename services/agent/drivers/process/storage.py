@@ -15,6 +15,7 @@ from pathlib import Path
 
 from swarmbus.agent.drivers.api import DriverContext, Retention, StorageUsage
 from swarmbus.agent.drivers.process.app_cache import AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.process.builds.disks import BuildDisks
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord, read_prepared_record
 from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
 from swarmbus.agent.drivers.space_meter import BLOCK_BYTES, SpaceMeter
@@ -30,6 +31,7 @@ class ProcessStorage:
         self._worker_dir = context.state_dir.absolute() / "worker"
         self._tasks_dir = self._worker_dir / "process"
         self._has_recorded_images = False
+        self.builds = BuildDisks(self._worker_dir, context.clock)
         self.apps = AppCache(context.state_dir / "worker" / "programs", self._iter_used_names)
         self.runtimes = RuntimeCache(context.state_dir / "worker" / "runtimes", self._iter_used_names, no_sandbox)
 
@@ -55,6 +57,7 @@ class ProcessStorage:
             freeable = meter.measure(cache.list_paths(unneeded))
             used = retained + freeable + meter.measure([path])
             found.append(StorageUsage(kind=kind, path=str(path), used_bytes=used, freeable_bytes=freeable))
+        found += self.builds.measure(meter)
         copies = self._iter_unneeded_copies(retention)
         freeable = sum(status.st_blocks * BLOCK_BYTES for _, _, status in copies if status.st_nlink == 1)
         used = meter.measure([self._tasks_dir])
@@ -62,6 +65,7 @@ class ProcessStorage:
         return (*found, tasks)
 
     def free(self, retention: Retention) -> None:
+        self.builds.free(retention)
         self._record_earlier_images()
         for directory, name, _ in self._iter_unneeded_copies(retention):
             with suppress(OSError):

@@ -11,8 +11,9 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.needed_images import NeededImageList
 from swarmbus.kit.messages.session import RETAINED_IMAGES_MAX
 from swarmbus.kit.model.ids import ResourceId, ServiceId
-from swarmbus.kit.model.objects import Resource, Service, Task
+from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
+from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -30,6 +31,7 @@ class _ServiceImages(NamedTuple):
     current: tuple[str, ...]
     previous: tuple[str, ...]
     older: tuple[str, ...]
+    stack: str
 
 
 class NeededImageIndex:
@@ -105,6 +107,7 @@ class NeededImageIndex:
             elif image in current or image in previous:
                 is_complete = False
         rollback = tuple(each for each in listed if each not in current)
+        stacks = sorted({each.stack for each in services if each.stack})
         return NeededImageList(
             current=tuple(each for each in listed if each in current),
             rollback=rollback,
@@ -112,6 +115,7 @@ class NeededImageIndex:
             optional_count=sum(each not in previous for each in rollback),
             has_cluster_store=False in self.stores.values(),
             has_stack_store=True in self.stores.values(),
+            stacks=tuple(stacks) if size + sum(len(each.encode()) + 3 for each in stacks) <= LIST_BYTES_MAX else None,
         )
 
     def _find_previous_versions(self, newest_first: Iterable[RecordedImages]) -> Iterator[str]:
@@ -134,4 +138,5 @@ def _find_service_images(view: StoreView, service: Service) -> _ServiceImages:
     if not current.issuperset(by_version.values()):
         unfinished = (each for each in view.tasks_of_service(service.id).values() if not each.status.state.terminal)
         current.update(by_version.get(each.spec_version, image) for each in unfinished)
-    return _ServiceImages(tuple(sorted(current)), tuple(sorted(previous)), tuple(versions[1:]))
+    stack = "" if is_build_task(service.spec.task) else get_stack_name(service)
+    return _ServiceImages(tuple(sorted(current)), tuple(sorted(previous)), tuple(versions[1:]), stack)

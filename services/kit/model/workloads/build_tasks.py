@@ -27,13 +27,18 @@ BUILD_REQUIREMENTS: Final = (
 def as_build_task(
     task: TaskSpec, stack: str, trust: Literal["confined", "trusted", "root"], memory_bytes: int
 ) -> TaskSpec:
-    """Mark a native process as a build. It must be confined or sandboxed, and have an overlay network."""
+    """Mark a native process as a build. It must be confined, and have an overlay network."""
     resources = replace(task.resources, limits=replace(task.resources.limits, memory_bytes=memory_bytes))
     return replace(task, driver_options={**task.driver_options, BUILD_OPTION: f"{stack}.{trust}"}, resources=resources)
 
 
 def is_build_task(task: TaskSpec) -> bool:
     return BUILD_OPTION in task.driver_options
+
+
+def is_root_build(task: TaskSpec) -> bool:
+    """Return whether a build's commands run as the root of a user namespace, which Dockerfiles need."""
+    return task.driver_options.get(BUILD_OPTION, "").endswith(".root")
 
 
 def get_cache_stack(cache: str) -> str:
