@@ -16,7 +16,7 @@ from contextlib import aclosing
 from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.core.brokers.exec import ExecBroker, User, describe_exec_action, is_audited_action
-from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
@@ -118,7 +118,7 @@ class ExecStreams:
         rules = self._rules
         await self._reads.fresh()
         user = find_user(self._state, context.caller.addr)
-        request = PermissionCheck(user, self._state).authorize_exec(request)
+        request = authorize_exec_session(self._state, context.caller.addr, request)
         if (wanted := self._state.tasks.get(request.task_id)) is not None and wanted.node_id is not None:
             await self._agents.wait_for_session(wanted.node_id)
         task = rules.check(self._state, self._agents.get_connected_nodes(), request)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
+from swarmbus.features.applications.cluster_builds.coordinator import BuildCoordinator
 
 
 class _ApplicationsController(Controller):
     def __init__(self, dependencies: ControllerDependencies) -> None:
-        self._controllers: list[Controller] = []
+        self._controllers: list[Controller] = [
+            BuildCoordinator(dependencies),
+        ]
 
     async def run_as_leader(self) -> None:
         async with asyncio.TaskGroup() as group:

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import os
 import zlib
-from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -85,6 +85,18 @@ class ImageUploadSource(NamedTuple):
     """Opens a new stream of the archive on each call."""
     prepare: Callable[[Container[str]], Awaitable[None]] | None = None
     """Set if the content must be fetched before ``opened`` is called. It receives the digests that it can skip."""
+
+
+class StreamedImage(NamedTuple):
+    """An image that another host has. Its ID must be the digest of its configuration."""
+
+    image_id: str
+    read_chunks: Callable[[frozenset[str]], AsyncGenerator[bytes]]
+    """Yields the result of ``iter_compressed_chunks`` for the digests to skip."""
+    prepare: None = None
+
+
+_Source = ImageUploadSource | StreamedImage
 
 
 class UploadRejected(FailedPrecondition):
@@ -160,7 +172,7 @@ async def push_image(
 
 async def upload_image(
     context: Context,
-    source: ImageUploadSource,
+    source: _Source,
     *,
     notify: Callable[[Container[str] | None], None] = _ignore_notification,
     stack: str = "",
@@ -172,7 +184,8 @@ async def upload_image(
     the whole image. If ``stack`` is given, the image is stored in that stack's part of the store. Raises a SwarmError.
     """
     target = await (_open_stack_store(context, stack) if stack else _open_cluster_store(context))
-    local = None if stack else _find_local_image_store(context.client.socket, target.tasks)
+    is_remote = stack or isinstance(source, StreamedImage)
+    local = None if is_remote else _find_local_image_store(context.client.socket, target.tasks)
     # Try the nodes in a stable order, local node first, so that the upload goes to the same node as last time, which
     # already has the unchanged layers.
     candidates = sorted(target.tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
@@ -228,7 +241,7 @@ async def copy_image_to_stack(context: Context, image: str, stack: str, name: st
 
 
 async def _put_holders_first(
-    context: Context, source: ImageUploadSource, target: _UploadTarget, local: tuple[StoreTask, BlobStore] | None
+    context: Context, source: _Source, target: _UploadTarget, local: tuple[StoreTask, BlobStore] | None
 ) -> list[StoreTask]:
     """Order the tasks so that the content isn't fetched if any node has the image. Unresponsive tasks come last."""
     has_image: dict[StoreTask, bool | None] = {}
@@ -252,7 +265,7 @@ async def _put_holders_first(
     return sorted(target.tasks, key=lambda task: (True, False, None).index(has_image.get(task, False)))
 
 
-async def _replicate_image(context: Context, source: ImageUploadSource, target: _UploadTarget, digest: str) -> None:
+async def _replicate_image(context: Context, source: _Source, target: _UploadTarget, digest: str) -> None:
     """Replicate an image to the first of the target's tasks that can store it. If none can, the first copy remains."""
     failed: tuple[StoreTask, str] | None = None
     for task in target.tasks:
@@ -359,7 +372,7 @@ def _get_published_port(service: Service, wanted: PortConfig) -> int:
 
 async def _upload_to_task(
     context: Context,
-    source: ImageUploadSource,
+    source: _Source,
     target: _UploadTarget,
     task: StoreTask,
     store: BlobStore | None,
@@ -369,7 +382,7 @@ async def _upload_to_task(
 
     ``store`` is the task's image store if this process can write to it directly.
     """
-    if store is not None:
+    if store is not None and isinstance(source, ImageUploadSource):
         await asyncio.to_thread(store.open)
         known = await asyncio.to_thread(find_image, store, source.image_id)
         stored = None if known else await asyncio.to_thread(lambda: frozenset(store.list_digests()))
@@ -400,7 +413,7 @@ async def _upload_to_task(
 
 
 async def _verify_digest(
-    context: Context, source: ImageUploadSource, target: _UploadTarget, task: StoreTask, digest: str
+    context: Context, source: _Source, target: _UploadTarget, task: StoreTask, digest: str
 ) -> None:
     """Raise UploadRejected unless the digest that a task returned identifies the uploaded image.
 
@@ -414,7 +427,11 @@ async def _verify_digest(
         return
     # With the containerd image store, the engine's image ID isn't the config digest, so compare with the config in the
     # archive.
-    if not config or config != await asyncio.to_thread(_read_config_digest, source):
+    if (
+        not config
+        or isinstance(source, StreamedImage)
+        or config != await asyncio.to_thread(_read_config_digest, source)
+    ):
         raise UploadRejected("the stored image does not match the uploaded image")
 
 
@@ -429,7 +446,7 @@ def _load_into_local_store(store: BlobStore, source: ImageUploadSource, warn: Ca
 
 
 async def _upload_via_exec(
-    context: Context, source: ImageUploadSource, target: _UploadTarget, task: StoreTask, held: frozenset[str]
+    context: Context, source: _Source, target: _UploadTarget, task: StoreTask, held: frozenset[str]
 ) -> str:
     """Send a task the layers that it lacks, and return the output of its upload command.
 
@@ -439,13 +456,20 @@ async def _upload_via_exec(
         await source.prepare(held)
     action = RunCommand(argv=target.build_command(StoreOperation.TAKE), input=True)
     output = {stream: bytearray() for stream in LogStream}
-    with source.opened() as archive:
+    failures: list[Exception] = []
+    async with AsyncExitStack() as stack:
+        chunks = (
+            await stack.enter_async_context(aclosing(source.read_chunks(held)))
+            if isinstance(source, StreamedImage)
+            else iter_compressed_chunks(stack.enter_context(source.opened()), held)
+        )
         async with context.client.exec.open(task.id, action) as session, TaskOwner("image") as owner:
-            sending = owner.spawn("archive", _send_chunks(iter_compressed_chunks(archive, held), session))
+            owner.spawn("archive", _send_chunks(chunks, session, failures.append))
             async for chunk in session.output():
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
-            if sending.done() and (failure := sending.result()):
-                raise failure
+                del output[chunk.stream][CHUNK_BYTES_MAX:]
+            if failures:
+                raise failures[0]
         stdout, stderr = (output[x].decode(errors="replace").strip() for x in (LogStream.STDOUT, LogStream.STDERR))
         if (warning := stdout if session.exit_code else stderr) and warning.isprintable():
             context.output.print_to_stderr(warning)
@@ -470,12 +494,13 @@ def iter_compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterator
     yield compressor.flush()
 
 
-async def _send_chunks(chunks: Iterator[bytes], session: ExecSession) -> OSError | None:
-    """Send an archive, and return the error if it can't be read. The store then rejects the truncated stream."""
+async def _send_chunks(
+    chunks: Iterator[bytes] | AsyncGenerator[bytes], session: ExecSession, fail: Callable[[Exception], None]
+) -> None:
+    """Send an archive, and report the error if it can't be read. The store then rejects the truncated stream."""
     try:
         await session.send_all(chunks)
-    except OSError as error:
+    except (OSError, SwarmError) as error:
+        fail(error)
         with suppress(SwarmError):  # The output stream gives the reason.
             await session.close_input()
-        return error
-    return None

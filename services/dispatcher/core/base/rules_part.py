@@ -13,7 +13,9 @@ from typing import ClassVar, Final, NamedTuple
 from swarmbus.dispatcher.core.base.label_permissions import LabelPermissions
 from swarmbus.dispatcher.core.base.stack_history import StackHistory
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.objects import Config, Object, Resource, Secret, Service
+from swarmbus.kit.messages.exec import Act
+from swarmbus.kit.model.objects import Config, Object, Resource, Secret, Service, SpecVersion
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.task_declarations import SystemTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -61,6 +63,10 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether services are still to be restored, so that a stack without any must retain its history."""
     check_secret_change: Callable[[StoreView, Secret], None] = lambda view, secret: None
     """Raises a SwarmError if a secret must not be rotated or removed, even by an admin."""
+    check_service_spec: Callable[[ServiceSpec], None] = lambda spec: None
+    """Raises a SwarmError if no request may write or replace a spec, not even an admin's."""
+    authorize_task_access: Callable[[SpecVersion, Act, User | None], bool] = lambda version, act, user: False
+    """Returns True to allow an exec session, or False to apply the core's rules. It can deny even an admin."""
     find_system_secrets: Callable[[StoreView], Mapping[str, str]] = lambda view: {}
     """Returns the system secrets that only the feature's records name, in the form of ``SystemSecrets``."""
     is_only_own_change: Callable[[ServiceSpec, ServiceSpec], bool] = lambda old, new: False

@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S, is_one_off
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -28,6 +29,8 @@ CONNECT_TIMEOUT_S: Final = 20.0
 """How long a client can take to start its command after the task has started, or to read why the task failed."""
 SCHEDULE_TIMEOUT_S: Final = 90.0
 """How long a task can wait for a node. The client stops waiting earlier, and reports the reason."""
+BUILD_STATUS_TIMEOUT_S: Final = 3.5
+"""How long a build remains after its last command, so that its client can read which limit stopped the task."""
 CHECK_INTERVAL_S: Final = 2.0
 """How often a service without a command is checked. Polling keeps this loop off the path of every task change."""
 
@@ -40,7 +43,7 @@ class OneOffCleanupLoop:
         self._commands: dict[ServiceId, int] = {}
         """The number of running commands in each service that has had one."""
         self._phases: dict[ServiceId, tuple[float, float]] = {}
-        """For each service that has had no command: the timeout of its task's current phase, and the phase's start."""
+        """For each service without a running command: the timeout of its task's current phase, and the phase's start."""
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         keys: list[Key] = []
@@ -73,7 +76,8 @@ class OneOffCleanupLoop:
             service = view.services.get(ServiceId(str(key)))
             if service is None or not is_one_off(service.spec) or self._commands.get(service.id):
                 continue
-            if service.id in self._commands or self._has_timed_out(view, service, now):
+            has_exited = service.id in self._commands and not is_build_task(service.spec.task)
+            if has_exited or self._has_timed_out(view, service, now):
                 steps.append(AtomicWriteStep(key=key, removes=(service,)))
             else:
                 wakes[key] = now + CHECK_INTERVAL_S
@@ -81,7 +85,9 @@ class OneOffCleanupLoop:
 
     def _has_timed_out(self, view: PlannerView, service: Service, now: float) -> bool:
         state = max((task.status.state for task in view.tasks_of_service(service.id).values()), default=TaskState.NEW)
-        if state >= TaskState.RUNNING:
+        if service.id in self._commands:
+            timeout_s = BUILD_STATUS_TIMEOUT_S
+        elif state >= TaskState.RUNNING:
             timeout_s = CONNECT_TIMEOUT_S
         else:
             timeout_s = START_TIMEOUT_S if state >= TaskState.ASSIGNED else SCHEDULE_TIMEOUT_S

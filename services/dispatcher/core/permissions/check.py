@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType
 from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task, find_version
 from swarmbus.dispatcher.core.base.results import RequestResult, check_version
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions import dropped_grants
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
 from swarmbus.dispatcher.core.permissions.logins import with_stored_login
@@ -33,6 +34,7 @@ from swarmbus.dispatcher.core.permissions.protection import Protection, describe
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
 from swarmbus.dispatcher.core.permissions.unchanged_variables import keeps_only_admin_values
+from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
@@ -110,6 +112,7 @@ class PermissionCheck:
         """
         if self._user is None:
             result = handler()
+            self._check_feature_rules(request, result)
             return replace(
                 result, ops=(*result.ops, *self._revoke_grants(request, result), *self._restore_record(request, result))
             )
@@ -139,8 +142,15 @@ class PermissionCheck:
                 records |= {each.id: each for each in build_operator_record(state, new)}
             if isinstance(old, Service) and isinstance(new, Service | None) and op.id == getattr(result.obj, "id", ""):
                 grants = self._record_dropped_grant(old, new)
+        self._check_feature_rules(request, result)
         ops = (build_update_op(each) if each.meta.version else create(each) for each in records.values())
         return replace(result, ops=(*result.ops, *ops, *grants))
+
+    def _check_feature_rules(self, request: object, result: RequestResult) -> None:
+        if isinstance(request, CreateServiceRequest | UpdateServiceRequest) and isinstance(result.obj, Service):
+            for part in load_parts(RulesPart):
+                part.check_service_spec(self._state.services.get(result.obj.id, result.obj).spec)
+                part.check_service_spec(result.obj.spec)
 
     def _restore_record(self, request: object, result: RequestResult) -> Iterator[Op]:
         is_written = result.ops and isinstance(request, CreateServiceRequest | UpdateServiceRequest)
@@ -427,6 +437,15 @@ class PermissionCheck:
             is_expiring = expiry is not None and expiry.includes(service.spec.annotations.labels)
             if expiry is not None and is_expiring and (known is None or expiry.at < known.at):
                 yield f"cannot make {expiry.group or f'stack {expiry.stack}'} expire earlier: {reason}"
+
+
+def authorize_exec_session(state: StoreState, addr: str, request: OpenExec) -> OpenExec:
+    """Return the exec request to run for ``Caller.addr``. A feature's rule for its own tasks has precedence."""
+    task, user = state.tasks.get(request.task_id), find_named_user(state, addr)
+    version = None if task is None else state.spec(task.service_id, task.spec_version)
+    if version and any(part.authorize_task_access(version, request.act, user) for part in load_parts(RulesPart)):
+        return request
+    return PermissionCheck(find_user(state, addr), state).authorize_exec(request)
 
 
 def _check_can_write(user: User) -> None:

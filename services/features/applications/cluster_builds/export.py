@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from swarmbus.addons.images.store import DIGEST
-from swarmbus.kit.errors import InvalidArgument, NotFound
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.images.push import iter_compressed_chunks
 
 _TASK_DIRECTORY: Final = Path.cwd()
@@ -25,11 +25,7 @@ def offer_image(image_id: str, archive: IO[bytes]) -> None:
 def export_image() -> None:
     """Write an offered image to standard output. Standard input has its ID, and then the digests of layers to omit."""
     image_id, *held = sys.stdin.read().split() or [""]
-    try:
-        archive = _get_link(image_id).open("rb")
-    except FileNotFoundError:
-        raise NotFound(f"the build has no image {image_id}") from None
-    with archive:
+    with _get_link(image_id).open("rb") as archive:
         sys.stdout.buffer.writelines(iter_compressed_chunks(archive, frozenset(held)))
     sys.stdout.buffer.flush()
 
@@ -38,3 +34,7 @@ def _get_link(image_id: str) -> Path:
     if not DIGEST.fullmatch(image_id):
         raise InvalidArgument.at("image_id", "must be a SHA-256 digest", image_id)
     return _TASK_DIRECTORY / image_id
+
+
+if __name__ == "__main__":
+    export_image()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
-from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call
+from msgspec import Meta
+
+from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.value import Value
 
-PROGRAM_COMMAND: Final = ("swarmctl", "build-task", "run")
-EXPORT_COMMAND: Final = ("swarmctl", "build-task", "export")
+PROGRAM_COMMAND: Final = ("python3", "-P", "-m", f"{__package__}.program")
+EXPORT_COMMAND: Final = ("python3", "-P", "-m", f"{__package__}.export")
+START_TIMEOUT_S: Final = 80.0
 DURATION_S_MAX: Final = 3600.0
 """How long a build can occupy a node."""
 
@@ -38,7 +41,7 @@ class BuildNeeds(Value, frozen=True, kw_only=True):
 class StartBuildRequest(Value, frozen=True, kw_only=True):
     """Request a build task. The client repeats the request until the task runs, or it loses its place in the queue."""
 
-    ticket: str
+    ticket: Annotated[str, Meta(max_length=64)]
     """A random ID that the client chooses for the build."""
     needs: BuildNeeds
 
@@ -53,29 +56,35 @@ class BuildStatus(Value, frozen=True, kw_only=True):
     """The reason that the build is queued."""
     unsupported: str = ""
     """The reason that no node can build."""
+    failure: str = ""
+    """The reason that the task has stopped, or did not start."""
+    is_temporary: bool = False
+    """Whether a later attempt can succeed despite ``unsupported`` or ``failure``."""
 
 
 class FinishBuildRequest(Value, frozen=True, kw_only=True):
-    """Remove the caller's build task, or leave the queue."""
+    """Remove the caller's build task, or leave the queue. The reply is the build's last status."""
 
     ticket: str
+    has_died: bool = False
+    """Whether the program stopped unexpectedly, so that the leader waits briefly for the node to report why."""
 
 
 class StoreImageRequest(Value, frozen=True, kw_only=True):
-    """Copy an image from the caller's build task to the image store."""
+    """Copy an image from the caller's build task to the image store. The client repeats this until it has a digest."""
 
     ticket: str
-    image_id: str
+    image_id: Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 
 
 class StoredImage(Value, frozen=True, kw_only=True):
-    port: int
-    digest: str
+    port: int = 0
+    digest: str = ""
     notes: tuple[str, ...] = ()
 
 
 START_BUILD = declare_leader_call("control.start_build", StartBuildRequest, BuildStatus, Owner.DISPATCHER, MANAGERS)
-FINISH_BUILD = declare_leader_call("control.finish_build", FinishBuildRequest, Empty, Owner.DISPATCHER, MANAGERS)
+FINISH_BUILD = declare_leader_call("control.finish_build", FinishBuildRequest, BuildStatus, Owner.DISPATCHER, MANAGERS)
 STORE_BUILD_IMAGE = declare_leader_call(
     "control.store_build_image", StoreImageRequest, StoredImage, Owner.DISPATCHER, MANAGERS
 )

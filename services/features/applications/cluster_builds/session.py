@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from swarmbus.client.client import call_method
-from swarmbus.client.task_exec import ExecSession
+from swarmbus.client.task_exec import ExecFailed, ExecSession
 from swarmbus.features.applications.cluster_builds import messages
-from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, BuildStatus
-from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
+from swarmbus.features.applications.cluster_builds.messages import DURATION_S_MAX, BuildNeeds, BuildStatus
+from swarmbus.kit.errors import Details, FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 
 POLL_INTERVAL_S: Final = 0.5
-FINISH_TIMEOUT_S: Final = 3.0
+RETRY_MS: Final = 30_000
+FINISH_TIMEOUT_S: Final = 5.0
+_KILLED: Final = 128
+_LOCAL_HINT: Final = "to build on this computer instead, deploy with --build local"
 
 
 class NoBuildNode(FailedPrecondition):
-    """No node can run this build, and waiting wouldn't help."""
+    """No node can run this build. The error is transient if nodes are down or short of memory."""
 
 
 class ClusterBuild:
@@ -40,7 +44,12 @@ class ClusterBuild:
     async def store_image(self, image_id: str) -> tuple[int, str]:
         """Store an image that the program has offered. Return the port at which nodes pull it, and its digest."""
         request = messages.StoreImageRequest(ticket=self._ticket, image_id=image_id)
-        stored = await call_method(self._context.client, messages.STORE_BUILD_IMAGE, request)
+        stored = messages.StoredImage()
+        try:
+            while not stored.digest:
+                stored = await call_method(self._context.client, messages.STORE_BUILD_IMAGE, request)
+        except NotFound as error:
+            raise Unavailable(str(error)) from error
         for note in stored.notes:
             self._context.output.print_to_stderr(note)
         return stored.port, stored.digest
@@ -53,21 +62,51 @@ async def open_build(context: Context, needs: BuildNeeds) -> AsyncIterator[Clust
     Raises NoBuildNode, or Unavailable if the build was interrupted and can be repeated. Close one build before opening
     the next, which may otherwise wait for the same node.
     """
-    client, ticket = context.client, SystemIds().new("build")
+    ticket, clock = SystemIds().new("build"), context.clock
     try:
         status = await _wait_for_task(context, messages.StartBuildRequest(ticket=ticket, needs=needs))
-        assert status.task_id is not None
-        async with AsyncExitStack() as stack:
-            command = RunCommand(argv=messages.PROGRAM_COMMAND, input=True)
-            try:
-                session = await stack.enter_async_context(client.exec.open(status.task_id, command))
-            except (NotFound, FailedPrecondition) as error:
-                raise Unavailable(f"the build on {status.node_name} was interrupted: {error}") from error
-            yield ClusterBuild(context, ticket, status, session)
+        assert status.task_id is not None, "the wait ends when the task runs"
+        command, session = RunCommand(argv=messages.PROGRAM_COMMAND, input=True), None
+        started_at = clock.wall()
+        try:
+            async with context.client.exec.open(status.task_id, command) as session:
+                yield ClusterBuild(context, ticket, status, session)
+        except SwarmError as error:
+            is_lost = isinstance(error, ExecFailed) or is_transient(error)
+            if session is None:
+                is_lost = is_lost or isinstance(error, NotFound | FailedPrecondition)
+            if not is_lost and (session is None or (session.exit_code or 0) < _KILLED):
+                raise
+            last = await _finish(context, ticket, has_died=True)
+            if clock.wall() - started_at > DURATION_S_MAX - messages.START_TIMEOUT_S:
+                last = BuildStatus(failure=f"it exceeded the limit of {DURATION_S_MAX / 60:g} minutes")
+            elif is_lost and (last.is_temporary or not last.failure):
+                last = BuildStatus(failure=str(error), is_temporary=True)
+            if not last.failure:
+                raise
+            raise _convert_failure(last, status.node_name) from error
     finally:
-        with suppress(SwarmError, TimeoutError):  # The leader also removes the task.
-            async with asyncio.timeout(FINISH_TIMEOUT_S):
-                await call_method(client, messages.FINISH_BUILD, messages.FinishBuildRequest(ticket=ticket))
+        await _finish(context, ticket)
+
+
+async def _finish(context: Context, ticket: str, *, has_died: bool = False) -> BuildStatus:
+    request = messages.FinishBuildRequest(ticket=ticket, has_died=has_died)
+    with suppress(SwarmError, TimeoutError):  # The leader also removes the task without this request.
+        async with asyncio.timeout(FINISH_TIMEOUT_S):
+            return await call_method(context.client, messages.FINISH_BUILD, request)
+    return BuildStatus(failure="the leader did not respond", is_temporary=True)
+
+
+def _convert_failure(status: BuildStatus, node: str) -> SwarmError:
+    subject = f"the build on {node}" if node else "the build"
+    if status.is_temporary:
+        return _with_hint(Unavailable(f"{subject} was interrupted: {status.failure}"), "deploy again")
+    return _with_hint(FailedPrecondition(f"{subject} failed: {status.failure}"), _LOCAL_HINT)
+
+
+def _with_hint(error: SwarmError, hint: str) -> SwarmError:
+    error.add_note(hint)
+    return error
 
 
 async def _wait_for_task(context: Context, request: messages.StartBuildRequest) -> BuildStatus:
@@ -78,7 +117,10 @@ async def _wait_for_task(context: Context, request: messages.StartBuildRequest) 
         except Unimplemented:
             status = BuildStatus(unsupported="a manager runs an earlier version")
         if status.unsupported:
-            raise NoBuildNode(f"no node can build: {status.unsupported}")
+            details = Details(retry_ms=RETRY_MS if status.is_temporary else 0)
+            raise _with_hint(NoBuildNode(f"no node can build: {status.unsupported}", details), _LOCAL_HINT)
+        if status.failure:
+            raise _convert_failure(status, status.node_name)
         if status.task_id is not None:
             return status
         if status.waits_for and status.waits_for != reported:
