@@ -23,6 +23,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.taskd.processes import find_descendant_pids
+from tests.support.inputs.git_repositories import install_helper
 from tests.support.nodes.swarm import clean_environment, command_of, send
 from tests.support.waiting import scaled, wait_until
 
@@ -89,6 +90,7 @@ class Shell:
         for name in ("supervisor", "swarmctl"):
             (tools / name).write_text(WRAPPER.format(python=sys.executable, name=name))
             (tools / name).chmod(0o755)
+        install_helper(tools)
         environment = {**clean_environment(), **more}
         environment["PATH"] = f"{tools}:{environment['PATH']}"
         self._numbers = itertools.count()

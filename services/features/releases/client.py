@@ -17,6 +17,7 @@ _UNKNOWN_TO_0_4: Final = (
     "commit",
     "commit_message",
     "is_dirty",
+    "commit_path",
     "notices",
     "input_digests",
 )

@@ -173,9 +173,16 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     commit: str = ""
     commit_message: str = ""
     is_dirty: bool = False
+    commit_path: str = ""
+    """The application's directory in the repository, if the deployment read nothing but the commit."""
     notices: tuple[int, ...] = ()
     """The checksums of the lines that the next deployment doesn't repeat."""
     sharing: Sharing | None = None
+
+    @property
+    def source_files(self) -> list[str]:
+        """For a deployment, the names of the files in ``source``, which an application's version follows."""
+        return self.source.rsplit(" at ", 1)[0].split(", ")
 
     @property
     def has_chosen_path(self) -> bool:
@@ -310,7 +317,7 @@ class Release(Value, frozen=True, kw_only=True):
     runtimes: dict[str, str] = {}
     """The runtimes in each service's image, with their versions, if known. They are only for display."""
     commit: str = ""
-    """The full hash of the Git commit of the code, if known. It is only for display."""
+    """The full hash of the Git commit of the code, if known. No permission depends on it."""
     commit_message: str = ""
     """The commit's subject line."""
     is_dirty: bool = False

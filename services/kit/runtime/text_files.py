@@ -12,7 +12,9 @@ import io
 import os
 import re
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, Final
 
@@ -21,10 +23,38 @@ FILE_BYTES_MAX: Final = 32 << 20
 LINE_CHARACTERS_MAX: Final = 64 << 10
 _CHUNK_BYTES: Final = 1 << 20
 _UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_ROOT: Final[ContextVar[Path | None]] = ContextVar("root", default=None)
+
+
+@contextmanager
+def reading_only_from(root: Path | None) -> Iterator[None]:
+    """Limit ``read_text`` and stack files to a directory, also in ``asyncio.to_thread``. None keeps the current limit.
+
+    The caller resolves ``root``, and checks that it has no link to another place.
+    """
+    token = _ROOT.set(root or _ROOT.get())
+    try:
+        yield
+    finally:
+        _ROOT.reset(token)
+
+
+def is_allowed_path(path: Path | str) -> bool:
+    """Return whether a path is within the limit of ``reading_only_from``."""
+    if (root := _ROOT.get()) is None:
+        return True
+    try:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            os.path.realpath(path, strict=True)
+    except (OSError, ValueError):  # The kernel can follow a path that is too long to check.
+        return False
+    return Path(os.path.realpath(path)).is_relative_to(root)
 
 
 def read_text(path: Path, limit: int = FILE_BYTES_MAX) -> str:
     """Return a text file's contents. Raises OSError, or UnicodeDecodeError if it isn't UTF-8 or UTF-16."""
+    if not is_allowed_path(path):
+        raise OSError(errno.EACCES, "it is outside the repository")
     return decode_text(read_file(path, limit))
 
 

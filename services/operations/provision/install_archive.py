@@ -196,7 +196,7 @@ def _add_pip_record_file(archive: tarfile.TarFile) -> None:
     names = archive.getnames()
     dist_info = next(name.partition("/")[0] for name in names if re.match(r"swarmbus-[^/]*\.dist-info/", name))
     ours = [name for name in names if name.startswith(("swarmbus/", f"{dist_info}/"))]
-    programs = [f"../../../bin/{name}" for name in ("supervisor", "swarmctl")]
+    programs = [f"../../../bin/{name}" for name in ("supervisor", "swarmctl", "git-remote-swarmbus")]
     text = "".join(f"{name},,\n" for name in (*ours, *programs, f"{dist_info}/RECORD")).encode()
     member = tarfile.TarInfo(f"{dist_info}/RECORD")
     member.size = len(text)

@@ -42,7 +42,11 @@ DROP_IN = Path(f"/etc/systemd/system/{UNIT}.d/delegate.conf")
 """A file that version 0.3.0 wrote. With it, systemd 258 and later can't restart a node that has native processes."""
 LEFT_MARKER = "left-cluster"
 """The file in the state directory that prevents systemd from creating a cluster after ``supervisor leave``."""
-PROGRAMS = ("supervisor", "swarmctl")
+PROGRAMS = {
+    "supervisor": ("swarmbus.cli.supervisor", "main"),
+    "swarmctl": ("swarmbus.cli.swarmctl", "command"),
+    "git-remote-swarmbus": ("swarmbus.features.applications.cli.remote_helper", "main"),
+}
 SUPERVISOR = ("-P", "-m", "swarmbus.cli.supervisor")
 PROBE_ADDRESS = ("192.0.2.1", 9)
 """A documentation address (RFC 5737). Looking up the route to it sends no packets."""
@@ -273,12 +277,9 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
 def create_virtualenv(staging: Path) -> None:
     # Without -I, Python imports from the working directory, which another user may control.
     subprocess.run([sys.executable, "-I", "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
-    for name in PROGRAMS:
-        entry_point = "main" if name == "supervisor" else "command"
+    for name, (module, entry_point) in PROGRAMS.items():
         program = staging / "bin" / name
-        program.write_text(
-            f"#!{install_dir()}/bin/python3\nfrom swarmbus.cli.{name} import {entry_point}\n\n{entry_point}()\n"
-        )
+        program.write_text(f"#!{install_dir()}/bin/python3\nfrom {module} import {entry_point}\n\n{entry_point}()\n")
         program.chmod(0o755)
 
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from swarmbus.operations.provision.remote_install import (
-    PROGRAMS,
     SETTINGS,
     UNIT,
     create_virtualenv,
@@ -78,7 +77,7 @@ def diagnose(request: dict[str, Any]) -> dict[str, Any]:
 
 def find_damage(home: Path) -> str:
     """Return the first problem of an installation, or an empty string if it is complete and runs."""
-    files = [home, *(home / "bin" / name for name in ("python3", *PROGRAMS))]
+    files = [home, *(home / "bin" / name for name in ("python3", "supervisor", "swarmctl"))]
     files += list_missing_files(home / COPY)
     if has_systemd() and run_and_get_error("systemctl", "cat", UNIT):
         files.append(get_unit_file(home))

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import ClassVar, Final
 
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.runtime.text_files import read_file
+from swarmbus.kit.runtime.text_files import is_allowed_path, read_file
 from swarmbus.spec.stack.file_reader import FileReader
 from swarmbus.spec.text_files import read_user_file
 
@@ -27,7 +27,9 @@ class LocalFileReader(FileReader):
     """Reads files with the privileges of this process."""
 
     def resolve_path(self, stack_file: str, name: str) -> Path:
-        return Path(stack_file).parent / os.path.expanduser(name)
+        if not is_allowed_path(path := Path(stack_file).parent / os.path.expanduser(name)):
+            raise PermissionDenied("must not be outside the repository")
+        return path
 
     def is_file(self, path: Path) -> bool:
         return os.path.isfile(path)

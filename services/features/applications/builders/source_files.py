@@ -112,6 +112,10 @@ def find_sqlite_databases(directory: Path, include: Sequence[str] = ()) -> list[
     return [name for name in _select_files(directory, include)[0] if _file_starts_with(directory / name, _SQLITE)]
 
 
+def is_lfs_pointer(path: Path) -> bool:
+    return path.lstat().st_size < 1024 and _file_starts_with(path, _LFS)
+
+
 def _file_starts_with(path: Path, text: bytes) -> bool:
     if path.is_symlink() or not path.is_file():
         return False
@@ -235,7 +239,7 @@ def _find_file_problem(directory: Path, name: str) -> Problem | None:
         return None
     if not stat.S_ISREG(status.st_mode):
         return Problem(path=name, reason="is not a regular file", hint=f"move it elsewhere, or {_EXCLUDE_HINT}")
-    if status.st_size < 1024 and path.read_bytes().startswith(_LFS):
+    if is_lfs_pointer(path):
         return Problem(path=name, reason="was not fetched by Git LFS", hint="git lfs pull")
     return None
 

@@ -28,6 +28,7 @@ from swarmbus.features.applications.workflows.app_lookup import choose_deploy_na
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_stack_file import find_stack_file
 from swarmbus.features.applications.workflows.source.directory_deploy import (
+    Checkout,
     check_app_name,
     deploy_app,
     load_app_directory,
@@ -49,7 +50,7 @@ _REPEATED_FLAGS: Final = (
 """The flags that the suggested ``deploy --setup`` keeps."""
 
 
-def _add_arguments(parser: CommandParser) -> None:
+def add_deploy_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--name", metavar="NAME", help="application name (default: from the stack file, then the directory name)"
     )
@@ -129,6 +130,10 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         return CommandExitCode.OK
     if not (flags.name or flags.ttl or flags.compose_file or flags.replace):
         flags.name = await choose_deploy_name(context, Path())
+    return await deploy_and_report(context, flags, create_options(flags), _create_offer(context, flags))
+
+
+def create_options(flags: argparse.Namespace) -> DeployOptions:
     options = DeployOptions(
         name=flags.name or "",
         environment=os.environ,
@@ -142,11 +147,22 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         with_registry_auth=flags.with_registry_auth,
         resolve_image=parse_image_resolve_mode(flags, "always"),
     )
-    options = with_build_flags(options, flags)
-    files = [Path(each) for each in flags.compose_file]
-    offer = _create_offer(context, flags)
+    return with_build_flags(options, flags)
+
+
+async def deploy_and_report(
+    context: Context,
+    flags: argparse.Namespace,
+    options: DeployOptions,
+    offer: SetupOffer,
+    checkout: Checkout | None = None,
+) -> CommandExitCode:
+    """Deploy the current directory or a commit, and print the outcome."""
+    directory, files = checkout.directory if checkout else Path(), [Path(each) for each in flags.compose_file]
     if flags.dry_run:
-        file, _ = await load_app_directory(context, Path(), options, offer, files, is_dry_run=True)
+        file, _ = await load_app_directory(
+            context, directory, options, offer, files, is_dry_run=True, checkout=checkout
+        )
         return await show_plan(context, flags, file, options, offer.planned_steps)
     deployment = create_deployment(context, flags, options, is_app=True)
     if flags.rollback or flags.to:
@@ -154,7 +170,7 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
         return await deployment.report(plan.stack, context.output.print_line)
     try:
         with retrying_with(offer.format_next_command):
-            plan = await deploy_app(deployment, Path(), offer, files)
+            plan = await deploy_app(deployment, directory, offer, files, checkout=checkout)
         code = await deployment.report_outcome(plan.stack, context.output.print_line)
         hint = offer.format_failure_hint(deployment.failures.values())
     except SwarmError as error:
@@ -240,7 +256,7 @@ COMMANDS = (
     Command(
         name="deploy",
         summary="build and deploy the application in this directory",
-        arguments=_add_arguments,
+        arguments=add_deploy_arguments,
         run=_deploy_application,
         offline_runs={"print": _print_without_cluster},
     ),

@@ -14,6 +14,7 @@ from typing import Final
 
 _APP: Final[ContextVar[tuple[str, str] | None]] = ContextVar("app", default=None)
 _RETRY: Final[ContextVar[Callable[[], str] | None]] = ContextVar("retry", default=None)
+_NESTED: Final[ContextVar[Callable[[str], str] | None]] = ContextVar("nested", default=None)
 
 
 @contextmanager
@@ -27,13 +28,21 @@ def hints_for_app(name: str, deploy_command: str) -> Iterator[None]:
 
 
 @contextmanager
-def retrying_with(format_command: Callable[[], str]) -> Iterator[None]:
-    """Set the function that returns the command that repeats a failed deployment, with its flags."""
-    token = _RETRY.set(format_command)
+def retrying_with(
+    format_command: Callable[[], str], format_nested: Callable[[str], str] | None = None
+) -> Iterator[None]:
+    """Set the functions that return the command that repeats a failed deployment, and that for a subdirectory."""
+    token, nested = _RETRY.set(format_command), _NESTED.set(format_nested or _NESTED.get())
     try:
         yield
     finally:
         _RETRY.reset(token)
+        _NESTED.reset(nested)
+
+
+def format_subdirectory_command(name: str) -> str:
+    format_nested = _NESTED.get()
+    return format_nested(name) if format_nested else f"cd {shlex.quote(name)} && {format_retry_command()}"
 
 
 def format_retry_command(default: str = "swarmctl deploy") -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -15,6 +16,8 @@ DEPTH_MAX: Final = 3
 """How many directory levels below the application's root are searched."""
 FILES_MAX: Final = 2000
 """The maximum number of source files that one search returns. Files nearer to the root come first."""
+CHECKOUT_PREFIX: Final = "swarmbus-commit-"
+"""Starts the name of the temporary directory that contains a commit's checkout."""
 _SKIPPED: Final = frozenset(
     {"vendor", "venv", "site-packages", "migrations", "test", "tests", "testdata", "docs", "examples"}
 )
@@ -79,6 +82,11 @@ def read_optional_text(path: Path, limit: int = FILE_BYTES_MAX) -> str:
 def read_source_text(path: Path) -> str:
     """Return a file's text, or an empty string if the file is missing, unreadable, or too large to be handwritten."""
     return read_optional_text(path, 256 << 10)
+
+
+def list_parents(directory: Path) -> list[Path]:
+    """Return the directories that can have a project's workspace. For a commit, they end at the repository's root."""
+    return list(takewhile(lambda each: not each.name.startswith(CHECKOUT_PREFIX), directory.parents))
 
 
 def is_inside(directory: Path, path: Path) -> bool:

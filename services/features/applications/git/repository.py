@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-import subprocess
+import signal
 from collections.abc import Mapping
 from pathlib import Path
+from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
@@ -16,7 +17,7 @@ _ENVIRONMENT: Final = {
     "GIT_NO_REPLACE_OBJECTS": "1",
     "GIT_TERMINAL_PROMPT": "0",
 }
-_SETTINGS: Final = ("-c", f"core.hooksPath={os.devnull}", "-c", "core.fsmonitor=")
+_SETTINGS: Final = ("-c", f"core.hooksPath={os.devnull}", "-c", "core.fsmonitor=", "-c", "safe.directory=*")
 
 
 class GitError(FailedPrecondition):
@@ -28,11 +29,15 @@ def run_git(directory: Path, *args: str, env: Mapping[str, str] | None = None, t
     argv = ("git", "-C", str(directory), *_SETTINGS, *args)
     variables = {"PATH": os.environ.get("PATH", os.defpath), **_ENVIRONMENT, **(env or {})}
     try:
-        done = subprocess.run(argv, env=variables, input=b"", capture_output=True, timeout=timeout_s, check=False)
+        git = Popen(argv, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True)
     except FileNotFoundError:
         raise GitError("git is not installed") from None
-    except subprocess.TimeoutExpired:
-        raise GitError(f"git did not finish within {timeout_s:.0f} seconds") from None
-    if done.returncode:
-        raise GitError(f"git failed: {done.stderr[-1000:].decode(errors='replace').strip()}")
-    return os.fsdecode(done.stdout).removesuffix("\n")
+    with git:
+        try:
+            output, errors = git.communicate(timeout=timeout_s)
+        except TimeoutExpired:
+            os.killpg(git.pid, signal.SIGKILL)
+            raise GitError(f"git did not finish within {timeout_s:.0f} seconds") from None
+    if git.returncode:
+        raise GitError(f"git failed: {errors[-1000:].decode(errors='replace').strip()}")
+    return os.fsdecode(output).removesuffix("\n")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +17,7 @@ from swarmbus.features.applications.workflows.source.app_source import (
     format_origin,
     is_different_app,
     is_same_app,
+    list_push_targets,
 )
 from swarmbus.features.applications.workflows.source.stack_files import (
     STACK_FILES,
@@ -79,8 +80,14 @@ async def find_directory_app(context: Context, directory: Path = Path(), *, is_r
         declared, origin, is_root = await asyncio.to_thread(_inspect_directory, each)
         name = declared or default_stack_name(each)
         known = origins.get(name)
-        if known is not None and is_same_app(known, origin):
-            return name
+        targets = await asyncio.to_thread(list_push_targets, each)
+        own = _select_pushed_apps(context, targets) | (
+            {name} if known is not None and is_same_app(known, origin) else set()
+        )
+        if len(own) > 1:
+            raise _build_choice_error(f"this repository deploys several applications: {', '.join(sorted(own))}")
+        if own:
+            return own.pop()
         if known is not None and is_root and not await asyncio.to_thread(is_different_app, known, origin):
             return name
         # A stack file with another name, as on a branch for staging, doesn't describe the repository's application.
@@ -96,18 +103,31 @@ async def find_directory_app(context: Context, directory: Path = Path(), *, is_r
             raise _build_choice_error(f"several applications were deployed from this source: {', '.join(related)}")
         if is_root and known is not None:
             raise _build_choice_error(f"{name} is a different application, deployed from {format_origin(known)}")
+        if targets:
+            error = _build_choice_error(f"this repository pushes to {'/'.join(targets[0])}, in another context")
+            error.add_note(f"or select that context with `swarmctl context use {targets[0][0]}`")
+            raise error
         if is_root:
             return name
     return ""
 
 
-async def choose_deploy_name(context: Context, directory: Path) -> str:
-    """Return the repository's only application if the user may not create the directory's, or else an empty string.
+def _select_pushed_apps(context: Context, targets: Iterable[tuple[str, str]]) -> set[str]:
+    return {app for cluster, app in targets if cluster in {"", context.context_name}}
 
+
+async def choose_deploy_name(context: Context, directory: Path) -> str:
+    """Return the application to deploy instead of creating the directory's, or an empty string.
+
+    That is the one that the repository pushes to, or its only one if the user may not create another.
     For other users, a clone with another name deploys a second application, as for staging, with a warning.
     """
     declared, origin, _ = await asyncio.to_thread(_inspect_directory, directory)
     name, origins = declared or default_stack_name(directory), await fetch_app_origins(context)
+    pushed = _select_pushed_apps(context, await asyncio.to_thread(list_push_targets, directory))
+    if len(pushed) == 1 and not declared and name not in {*origins, *pushed}:
+        context.output.print_to_stderr(f"using application {min(pushed)}, which this repository pushes to")
+        return min(pushed)
     if not name or name in origins or not (related := await list_related_apps(context, origins, origin)):
         return ""
     if len(related) == 1 and not declared and await _is_outside_scope(context, name):

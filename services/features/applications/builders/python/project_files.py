@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarmbus.features.applications.detection.python import find_supplied_servers
-from swarmbus.features.applications.detection.source_tree import find_source_files
+from swarmbus.features.applications.detection.source_tree import find_source_files, list_parents
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.text_files import read_user_file
 
@@ -105,7 +105,7 @@ def find_workspace_root(directory: Path) -> Path | None:
     """Return the root of the uv workspace that a directory is a member of."""
     if not (directory / PYPROJECT).exists():
         return None
-    for root in directory.parents:
+    for root in list_parents(directory):
         if workspace := read_pyproject_table(root, "tool", "uv", "workspace"):
             members, excluded = (
                 any(directory in root.glob(str(each)) for each in workspace.get(key, ()) if each != ".")

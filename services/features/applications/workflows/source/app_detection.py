@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
-from swarmbus.features.applications.core.build_hints import format_retry_command
+from swarmbus.features.applications.core.build_hints import format_subdirectory_command
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.detection import list_nested_applications, list_start_commands
 from swarmbus.features.applications.detection.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
@@ -20,7 +19,7 @@ from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.other_languages import OtherLanguage, find_other_language
 from swarmbus.features.applications.detection.procfile import PROCFILE, WEB, read_build_command, read_procfile_processes
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES, find_supplied_servers
-from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files
+from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files, list_parents
 from swarmbus.features.applications.detection.static_site import MKDOCS, SERVE
 from swarmbus.features.applications.workflows.source.stack_files import (
     default_stack_name,
@@ -71,7 +70,9 @@ def needs_other_language(directory: Path, processes: Mapping[str, str]) -> bool:
         return False
     tokens = list_command_tokens(directory, processes.values())
     if any(
-        os.path.isfile(directory / each) and read_binary_platform(directory / each) for each in tokens if each[0] != "/"
+        os.path.isfile(directory / each) and read_binary_platform(directory / each)
+        for each in tokens
+        if not each.startswith(("/", "../"))
     ):
         return False
     if any(re.fullmatch(f"(?:.*/)?(?:{other[0].programs})", each) for each in tokens):
@@ -93,7 +94,7 @@ def detect_app_definition(directory: Path, no_docker: str, *, has_packages: bool
     found = [] if processes else list_start_commands(directory)
     if not any(each.is_certain for each in found) and (other := find_other_language(directory)):
         raise _build_other_language_error(directory, *other, no_docker if has_dockerfile else "")
-    is_in_module = any((each / GO_MOD).exists() for each in (directory, *directory.absolute().parents))
+    is_in_module = any((each / GO_MOD).exists() for each in (directory, *list_parents(directory.absolute())))
     if not found and not is_in_module and any(directory.glob("*.go")):
         hint = f"run `go mod init {default_stack_name(directory) or 'app'} && go mod tidy`"
         raise InvalidArgument.at(GO_MOD, "is required to build a Go application", hint=hint)
@@ -176,7 +177,7 @@ def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCom
     lines = "".join(f"\n      {each.process}: {each.line}" for each in suggested)
     hints = [each.remedy for each in candidates if each.remedy and (len(candidates) == 1 or not each.line)]
     if not candidates and (nested := list_nested_applications(directory)):
-        commands = ", or ".join(f"`cd {shlex.quote(each)} && {format_retry_command()}`" for each in nested)
+        commands = ", or ".join(f"`{format_subdirectory_command(each)}`" for each in nested)
         hints.append(f"if the application is in a subdirectory, run {commands}")
     if lines:
         hints.append(

@@ -20,6 +20,7 @@ from swarmbus.kit.model.workloads.app_variables import split_origin_label
 from swarmbus.kit.runtime.clock import Clock
 
 _REMOTE: Final = re.compile(r"(?:[a-z+]+://)?(?:[^@/]*@)?(?P<host>[\w.-]+)(?::\d+(?=/))?[:/]+(?P<path>.+?)(?:\.git)?/*")
+_PUSH_SCHEME: Final = "swarmbus::"
 _SUBDIRECTORY_SEPARATOR: Final = "//"
 """Separates a repository from the subdirectory in it."""
 
@@ -49,9 +50,23 @@ def detect_app_origin(directory: Path) -> AppOrigin:
     lines = _run_git(directory, "config", "--get-regexp", r"^remote\..*\.url$").splitlines()
     remotes = dict(line.partition(" ")[::2] for line in lines)
     origin_first = sorted(remotes, key=lambda name: name != "remote.origin.url")
-    found = filter(None, (_normalize_repository_url(remotes[name]) for name in origin_first))
+    found = filter(None, (normalize_repository_url(remotes[name]) for name in origin_first))
     subdirectory = _run_git(directory, "rev-parse", "--show-prefix").rstrip("/") if remotes else ""
     return AppOrigin(tuple(dict.fromkeys(found)), subdirectory, f"{os.uname().nodename}:{directory}")
+
+
+def list_push_targets(directory: Path) -> list[tuple[str, str]]:
+    """Return the context, which can be empty, and the application of each swarmbus remote at a repository's root."""
+    urls = _run_git(directory, "remote", "--verbose").split() if os.path.exists(directory / ".git") else ()
+    return sorted({x.removeprefix(_PUSH_SCHEME).rpartition("/")[::2] for x in urls if x.startswith(_PUSH_SCHEME)})
+
+
+def find_subdirectory(stored_label: str, root: AppOrigin) -> str:
+    """Return the directory of a repository that an application was deployed from, or an empty string."""
+    repository, location = split_origin_label(stored_label)
+    if not repository and location.startswith(f"{root.location}/"):
+        return location.removeprefix(f"{root.location}/")
+    return repository.partition(_SUBDIRECTORY_SEPARATOR)[2]
 
 
 def is_different_app(stored_label: str, local: AppOrigin) -> bool:
@@ -114,9 +129,9 @@ def read_commit(directory: Path) -> tuple[str, str, bool]:
     return commit, subject, bool(commit and _run_git(directory, "status", "--porcelain", "--", "."))
 
 
-def _normalize_repository_url(url: str) -> str:
+def normalize_repository_url(url: str) -> str:
     """Normalize a remote URL to HOST/PATH, without protocol or user. Return an empty string for a local path."""
-    found = None if url.startswith(("/", ".", "file:")) else _REMOTE.fullmatch(url)
+    found = None if url.startswith(("/", ".", "file:", _PUSH_SCHEME)) else _REMOTE.fullmatch(url)
     return f"{found['host'].lower()}/{found['path'].strip('/')}".replace(" ", "%20") if found else ""
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,6 +29,7 @@ from swarmbus.features.applications.workflows.data.written_files import (
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.features.applications.workflows.source.app_setup import LoadedApp, SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import (
+    AppOrigin,
     compute_version_name,
     detect_app_origin,
     format_origin,
@@ -68,11 +69,29 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PROGRAM, is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
+from swarmbus.kit.runtime.text_files import reading_only_from
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import check_stack_name, guess_stack_name, list_stack_services
 from swarmbus.spec.stack.file import StackFile
 
 _LISTED_MAX: Final = 5
+
+
+class Checkout(NamedTuple):
+    """A temporary directory with the files of a commit."""
+
+    root: Path
+    path: str
+    """The application's directory in it."""
+    origin: AppOrigin
+    is_same_app: bool
+    """Whether the commit is known to belong to the deployed application, whatever its origin is."""
+    check: Callable[[StackFile, Sequence[Service]], Awaitable[None]]
+    """Raises an error unless a stack may replace these services."""
+
+    @property
+    def directory(self) -> Path:
+        return self.root / self.path
 
 
 def check_app_name(name: str) -> None:
@@ -88,6 +107,7 @@ async def load_app_directory(
     files: Sequence[Path] = (),
     *,
     is_dry_run: bool = False,
+    checkout: Checkout | None = None,
 ) -> tuple[StackFile, SourceDeploySettings]:
     """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name.
 
@@ -95,11 +115,12 @@ async def load_app_directory(
     accepted part of ``offer`` is stored first.
     """
     sources = [await asyncio.to_thread(read_stack_file, str(directory / each)) for each in files]
-    app, printed = await _load_and_report(context, partial(_load_app, directory, options, files, sources))
+    load = partial(load_app, directory, options, files, sources, checkout)
+    app, printed = await _load_and_report(context, load)
     if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
         # The stored variables can add a release process, volumes, and attachments.
-        app, _ = await _load_and_report(context, partial(_load_app, directory, options, files, sources), printed)
-    is_default = not files and (
+        app, _ = await _load_and_report(context, load, printed)
+    is_default = not (files or checkout) and (
         not options.name or options.name == await asyncio.to_thread(_guess_app_name, directory, ())
     )
     scope = HintScope(
@@ -124,8 +145,26 @@ async def _load_and_report(
             context.output.print_to_stderr(warning)
 
 
+async def load_app(
+    directory: Path,
+    options: DeployOptions,
+    files: Sequence[Path],
+    sources: Sequence[tuple[str, str]],
+    checkout: Checkout | None,
+    context: Context,
+) -> LoadedApp:
+    """Return an application's stack. Changes nothing, and runs none of its code."""
+    with reading_only_from(checkout.root if checkout else None):
+        return await _load_app(directory, options, files, sources, checkout, context)
+
+
 async def _load_app(
-    directory: Path, options: DeployOptions, files: Sequence[Path], sources: Sequence[tuple[str, str]], context: Context
+    directory: Path,
+    options: DeployOptions,
+    files: Sequence[Path],
+    sources: Sequence[tuple[str, str]],
+    checkout: Checkout | None,
+    context: Context,
 ) -> LoadedApp:
     if sources:
         found = AppDefinition(", ".join(map(str, files)), "", {})
@@ -137,13 +176,21 @@ async def _load_app(
     )
     for note in (each for each in found.notes if is_new or each not in found.detection):
         context.output.print_to_stderr(note)
-    file = await load_stack(context, sources, options, default_stack_name(directory))
+    try:
+        file = await load_stack(context, sources, options, default_stack_name(directory))
+    except InvalidArgument:
+        if checkout:
+            context.output.print_to_stderr(
+                "note: a commit is deployed without uncommitted files and shell variables; if the stack file needs "
+                f"those, remove its references, and run `swarmctl env set {options.name} --env-file FILE`"
+            )
+        raise
     if options.env_files and found.programs:
         hint = f"to set the application's variables, run `swarmctl env set {file.name} --env-file FILE`"
         raise InvalidArgument.at("--env-file", "only applies to a stack file", hint=hint)
     file = replace(file, used_variables=found.used_variables)
     existing = await list_stack_services(context, file.name)
-    file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, replaces=options.take_over)
+    file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, checkout, replaces=options.take_over)
     own = _list_variable_names(file)
     file = await apply_app_manifest(context, directory, file, existing, has_stack_file=not found.programs)
     missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
@@ -160,6 +207,9 @@ async def _load_app(
     settings = SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
     commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
     settings = settings._replace(commit=commit, commit_message=message, is_dirty=is_dirty, notices=found.detection)
+    if checkout:
+        await checkout.check(file, existing)
+        settings = settings._replace(commit_path=checkout.path)
     return LoadedApp(file, settings, found.programs, _list_variable_names(file) - own)
 
 
@@ -168,13 +218,15 @@ def _list_variable_names(file: StackFile) -> frozenset[str]:
     return frozenset(entry.partition("=")[0] for each in processes for entry in each.task.container.env)
 
 
-def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:
+def _with_origin_labels(
+    directory: Path, file: StackFile, existing: Sequence[Service], checkout: Checkout | None, *, replaces: bool
+) -> StackFile:
     """Return the stack with origin labels on its services.
 
     Raises FailedPrecondition if the deployment would overwrite a different application that has the same name.
     """
-    origin, known = detect_app_origin(directory), _find_origin_label(existing)
-    if not replaces:
+    origin, known = checkout.origin if checkout else detect_app_origin(directory), _find_origin_label(existing)
+    if not replaces and not (checkout and checkout.is_same_app):
         is_disjoint = {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing)
         if existing and is_disjoint and not is_same_app(known, origin):
             others = ", ".join(sorted(each.name.removeprefix(f"{file.name}_") for each in existing)[:_LISTED_MAX])
@@ -222,12 +274,19 @@ def _format_deploy_summary(file: StackFile, source: str, programs: Programs) -> 
 
 
 async def deploy_app(
-    deployment: Deployment, directory: Path, offer: SetupOffer, files: Sequence[Path] = ()
+    deployment: Deployment,
+    directory: Path,
+    offer: SetupOffer,
+    files: Sequence[Path] = (),
+    *,
+    checkout: Checkout | None = None,
 ) -> DeploymentPlan:
     """Deploy the application of a directory. ``offer`` and ``files`` are as for ``load_app_directory``."""
     name = deployment.options.name or await asyncio.to_thread(_guess_app_name, directory, files)
     async with report_rejection(deployment, name):
-        file, settings = await load_app_directory(deployment.context, directory, deployment.options, offer, files)
+        file, settings = await load_app_directory(
+            deployment.context, directory, deployment.options, offer, files, checkout=checkout
+        )
         absent = await list_absent_files(deployment.context, file.name) if offer.keeps_new_files else []
         deployment.reports_task_data = not offer.keeps_new_files
         plan = await deployment.run(file, settings)

@@ -97,6 +97,7 @@ class SourceDeploySettings(NamedTuple):
     commit: str = ""
     commit_message: str = ""
     is_dirty: bool = False
+    commit_path: str = ""
     notices: tuple[str, ...] = ()
     """The notices from before the build, which the next deployment omits."""
 
@@ -212,6 +213,7 @@ class Deployment:
             commit=app.commit if app else "",
             commit_message=app.commit_message if app else "",
             is_dirty=app is not None and app.is_dirty,
+            commit_path=app.commit_path if app else "",
             is_app=app is not None,
             hint_scope=app.hint_scope if app else HintScope(),
             backups=encode_backups(file),

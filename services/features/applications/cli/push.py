@@ -1,0 +1,181 @@
+"""Deploys the commit of a ``git push``, as ``swarmctl deploy`` does for a directory.
+
+Invariants: Git skips a push of the advertised commit, so a commit is advertised only if exactly that code runs. Unless
+it is forced, a push contains the last deployed commit, and the leader rejects it if another release has started since.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import re
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.features.applications.cli.deploy import add_deploy_arguments, create_options, deploy_and_report
+from swarmbus.features.applications.core.build_hints import retrying_with
+from swarmbus.features.applications.core.setup.model import DeployCommands
+from swarmbus.features.applications.git.checkout import hide_checkout
+from swarmbus.features.applications.git.commit_deploy import CommitSource, Pusher, open_commit
+from swarmbus.features.applications.git.repository import GitError, run_git
+from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
+from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
+from swarmbus.features.applications.workflows.source.setup_state import fetch_last_offer
+from swarmbus.features.releases.interface.values import Release, ReleaseState, find_code_release, find_current_release
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.operations.stacks import list_stack_services
+
+BRANCHES: Final = ("refs/heads/main", "refs/heads/master")
+PUSH_OPTIONS: Final = (
+    "setup", "path", "build", "build-memory", "build-secret", "no-cache", "update-runtimes", "check-path", "timeout",
+    "stable", "failure-action", "drop-settings", "prune", "replace", "allow-unset-variables",
+)  # fmt: skip  # several items per line
+
+
+class PushOutput(CommandOutput):
+    """Prints to standard error, without temporary paths. A quiet push prints only if it fails."""
+
+    def __init__(self, *, is_quiet: bool) -> None:
+        stream = io.StringIO() if is_quiet else sys.stderr
+        super().__init__(stream, stream)
+        self.named_flag = ""
+        """The last flag in the output that a push takes as an option."""
+
+    def print_to_stderr(self, text: str) -> None:
+        self.named_flag = next((x for x in re.findall(r"--([a-z-]+)", text) if x in PUSH_OPTIONS), self.named_flag)
+        super().print_to_stderr(hide_checkout(text))
+
+    def print_buffered(self) -> None:
+        if isinstance(self.err, io.StringIO):
+            sys.stderr.write(self.err.getvalue())
+            self.out = self.err = sys.stderr
+        self.flush()
+
+
+class Push:
+    """One push from a repository to an application."""
+
+    def __init__(self, repository: Path, remote: str, app: str, output: PushOutput) -> None:
+        self._repository = repository
+        self.remote = remote
+        self.app = app
+        self.output = output
+        self.object_format = self._query("rev-parse", "--show-object-format")
+        self._latest = 0
+        self._base: Release | None = None
+        """The release whose commit the push must contain."""
+
+    def _query(self, *args: str) -> str:
+        with suppress(GitError):
+            return run_git(self._repository, *args)
+        return ""
+
+    def _resolve(self, name: str) -> str:
+        return self._query("rev-parse", "--verify", "--quiet", f"{name}^{{commit}}")
+
+    async def fetch_advertised_commit(self, context: Context) -> str:
+        """Return the commit that needs no deployment, or an empty string."""
+        history = await context.client.releases.list(self.app)
+        specs = [each.spec for each in await list_stack_services(context, self.app)]
+        self._latest = history[-1].number if history else 0
+        failed = {ReleaseState.FAILED, ReleaseState.ROLLING_BACK}
+        base = find_current_release([x for x in history if x.state not in failed and (specs or x.state.is_active)])
+        if base is None or not base.commit:
+            return ""
+        self._base, names = base, {each.annotations.name for each in specs}
+        is_intact = base.images.keys() - base.one_time <= names and find_code_release(specs, [base]) is base
+        is_live = is_intact and base.state is ReleaseState.SUCCEEDED and base is find_current_release(history)
+        if not is_live or base.is_dirty or (len(base.commit) == 64) != (self.object_format == "sha256"):
+            return ""
+        if not self._resolve(base.commit):  # Git suggests a pull, which this remote doesn't support.
+            self.output.print_to_stderr(f"note: {self.app} runs commit {base.commit[:12]}, which this clone lacks")
+        # Git sends its options only with a push, so `-o setup` needs a branch that isn't up to date.
+        is_tip = base.commit in self._query("rev-parse", "HEAD", "--branches").split()
+        return "" if is_tip and await fetch_last_offer(context, self.app) else base.commit
+
+    async def deploy(
+        self, context: Context, source: str, target: str, options: Mapping[str, list[str]]
+    ) -> CommandExitCode:
+        """Deploy one ref, and print the outcome. ``options`` has the values of each of the helper's options."""
+        try:
+            code = await self._deploy(context, source, target, options)
+        except SwarmError as error:
+            print_error_with_hints(self.output, error)
+            code = exit_code_for_error(error)
+        if flag := self.output.named_flag:
+            self.output.print_to_stderr(
+                f"note: in a push, write --{flag} as `-o {flag}`, and a value as `-o NAME=VALUE`"
+            )
+        return code
+
+    async def _deploy(
+        self, context: Context, source: str, target: str, options: Mapping[str, list[str]]
+    ) -> CommandExitCode:
+        flags = _parse_options(options["push-option"])
+        flags.name, flags.dry_run = self.app, "true" in options["dry-run"]
+        if not (commit := self._resolve(name := source.removeprefix("+"))):
+            raise InvalidArgument.at(name, "is not a commit")
+        # Git compared each lease with the advertised commit. Without one, it accepts a lease for an absent branch.
+        has_lease = any(each.startswith(f"{target}:") for each in options["cas"])
+        is_forced = name != source and not has_lease
+        if self._base and not is_forced and f"{target}:{self._base.commit}" not in options["cas"]:
+            self._check_fast_forward(self._base, commit)
+        refspec = target.removeprefix("refs/heads/") if name == target else f"{name}:{target}"
+        force = ["--force-with-lease"] * has_lease + ["--force"] * is_forced
+
+        def format_command(*added: str) -> str:
+            chosen = {
+                x if x.startswith("build-secret") else x.partition("=")[0]: x for x in (*options["push-option"], *added)
+            }
+            return shlex.join(
+                ("git", "push", *force, *(x for each in chosen.values() for x in ("-o", each)), self.remote, refspec)
+            )
+
+        has_setup = flags.setup == "true"
+        offer = SetupOffer(is_accepted=has_setup, commands=DeployCommands(format_command("setup"), format_command()))
+        settings = replace(create_options(flags), environment={}, follows=None if is_forced else self._latest)
+        if settings.build == "auto":
+            settings = replace(settings, build="prefer-cluster")
+        drop = format_command("drop-settings")
+        pusher = Pusher(detect_app_origin(Path()), self._base is not None, has_setup, flags.drop_settings, drop)
+        self.output.on_interrupt = "interrupted: no service was changed"
+        async with open_commit(
+            context, self.app, CommitSource(self._repository, commit, flags.path), pusher
+        ) as checkout:
+            with retrying_with(offer.format_next_command, lambda x: format_command(f"path={Path(checkout.path, x)}")):
+                return await deploy_and_report(context, flags, settings, offer, checkout)
+
+    def _check_fast_forward(self, base: Release, commit: str) -> None:
+        if self._query("merge-base", base.commit, commit) != base.commit:
+            error = FailedPrecondition(
+                f"the push is not a fast-forward: it lacks commit {base.commit[:12]} of release {base.number} "
+                f"({base.state}), which {base.by} deployed"
+            )
+            is_shallow = self._query("rev-parse", "--is-shallow-repository") == "true"
+            remedy = "run `git fetch --unshallow`" if is_shallow else "merge that commit from your shared repository"
+            error.add_note(f"{remedy}, or replace that code with --force")
+            raise error
+
+
+def _parse_options(options: Sequence[str]) -> argparse.Namespace:
+    parser = CommandParser("swarmctl deploy", "")
+    add_deploy_arguments(parser)
+    parser.add_argument("--path", default="")
+    for each in options:
+        if each.lstrip("-").partition("=")[0] not in PUSH_OPTIONS:
+            raise InvalidArgument.at("-o", f"must be one of {', '.join(PUSH_OPTIONS)}", each)
+    try:
+        return parser.read([f"--{each.lstrip('-')}" for each in options])
+    except UsageError as error:
+        raise InvalidArgument.at("-o", error.message) from None
