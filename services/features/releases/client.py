@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import asdict
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.features.releases import messages as releases
+from swarmbus.features.releases.build_records import BuildRecord, format_builds
 from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.syntax.image_names import split_image
 
 _UNKNOWN_TO_0_4: Final = (
     "runtimes",
@@ -70,3 +73,18 @@ class Releases:
         """Wait up to two seconds for a release's next events, and return them with its status."""
         request = releases.FollowReleaseRequest(stack=release.stack, number=release.number, cursor=cursor)
         return await self._connection.call(releases.FOLLOW_RELEASE, request)
+
+    async def read_build_log(self, stack: str, release: Release | None = None) -> str:
+        """Return the build logs and versions of a release, or by default, the log of a build that has failed since."""
+        images = release.images if release else {}
+        digests = {split_image(each)[2] for each in images.values()} - {""} if release else {""}
+        return format_builds(await self.list_builds(stack, digests), images)
+
+    async def list_builds(self, stack: str, digests: Iterable[str]) -> tuple[BuildRecord, ...]:
+        """Return the build records of a stack's images, oldest first."""
+        request = releases.ListBuildsRequest(stack=stack, digests=tuple(digests))
+        return (await self._connection.call(releases.LIST_BUILDS, request)).records
+
+    async def save_build(self, stack: str, record: BuildRecord) -> None:
+        """Store a build record. ``deploy_stack`` calls this."""
+        await self._connection.order(releases.SAVE_BUILD, releases.SaveBuildRequest(stack=stack, record=record))

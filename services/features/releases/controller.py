@@ -18,6 +18,7 @@ from swarmbus.dispatcher.shell.leader_runner import EVENTS_PER_REPLY_MAX, RETRY_
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller
 from swarmbus.features.releases import messages
 from swarmbus.features.releases.core import control as rules
+from swarmbus.features.releases.core import stored_builds
 from swarmbus.features.releases.core.rollout.failures import encode_error
 from swarmbus.features.releases.core.rollout.precedent import find_precedent
 from swarmbus.features.releases.core.stored_holds import save_status
@@ -77,6 +78,8 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
         requests.table.on_call(messages.FOLLOW_RELEASE, self._follow)
         requests.table.on_call(messages.GET_RELEASE, self._get)
         requests.read(messages.LIST_RELEASES, self._list)
+        requests.table.on_call(messages.SAVE_BUILD, self._save_build)
+        requests.table.on_call(messages.LIST_BUILDS, self._list_builds)
 
     async def _start(self, context: Context, request: messages.StartReleaseRequest) -> messages.ReleaseReply:
         requests, state = self._requests, self._state
@@ -101,6 +104,16 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
         record = partial(rules.record_rejection, state, request)
         await requests.change(context, lambda: record(find_named_user(state, context.caller.addr), requests.now()))
         return Empty()
+
+    async def _save_build(self, context: Context, request: messages.SaveBuildRequest) -> Empty:
+        save = partial(stored_builds.save_build, self._state, request)
+        await self._requests.change(context, lambda: save(find_named_user(self._state, context.caller.addr)))
+        return Empty()
+
+    async def _list_builds(self, context: Context, request: messages.ListBuildsRequest) -> messages.BuildList:
+        await self._requests.readable(stale=False, remaining_s=context.remaining_s)
+        records, digests = stored_builds.list_builds(self._state, request.stack), set(request.digests)
+        return messages.BuildList(records=tuple(each for each in records if each.digest in digests))
 
     def _list(self, request: messages.ListReleasesRequest) -> messages.ReleaseList:
         return messages.ReleaseList(
@@ -128,6 +141,7 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
 
     async def _remove_unused(self) -> bool:
         ops, has_unused = rules.remove_unused_records(self._state, self._requests.now())
+        ops = ops or stored_builds.remove_unused_builds(self._state)
         return not await self._requests.commit(ops, "releases") or has_unused
 
     async def _select_active(self, running: Collection[ResourceId]) -> list[ResourceId]:

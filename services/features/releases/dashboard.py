@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -30,7 +31,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.legacy_text import format_actor
-from swarmbus.kit.model.syntax.image_names import format_image
+from swarmbus.kit.model.syntax.image_names import format_image, is_in_builtin_registry
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -137,6 +138,7 @@ class StackHandlers:
                 "commit_message": "" if each.is_partial else each.commit_message,
                 "state": each.state,
                 "failed_services": each.failed_services,
+                "has_build": not each.is_partial and any(map(is_in_builtin_registry, each.images.values())),
                 "is_current": each is current,
                 "is_target": each.number in targets
                 or (each.can_restore and each.state in _TARGET_STATES and not (each is current and is_running)),
@@ -156,6 +158,16 @@ class StackHandlers:
         errors = ["\n".join((each.message, *each.notes)) for each in reply.errors] + list(reply.warnings)
         file = {"file": reply.plan.file, "built": reply.plan.built, "untrusted_author": reply.untrusted_author}
         return json_response({"errors": errors, **file})
+
+    async def get_build_log(self, request: web.Request) -> web.StreamResponse:
+        """Return the build log of a release or, for the number 0, that of a failed build. It is empty if none exists."""
+        self._context.require_write_access(request, "releases of a stack")
+        releases, stack = self._context.client.releases, request.match_info["ref"]
+        number, text = int(request.match_info["number"]), ""
+        with suppress(Unimplemented):
+            release = next((each for each in await releases.list(stack) if each.number == number), None)
+            text = await releases.read_build_log(stack, release) if release or not number else ""
+        return json_response({"text": text})
 
     async def get_editable_file(self, request: web.Request) -> web.StreamResponse:
         """Return a release's stack file with the running images or, with ``?images=recorded``, with its own."""
@@ -287,6 +299,7 @@ def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ..
         ("GET", "/ui/releases/{ref}", handlers.list_releases),
         ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}", handlers.get_release),
         ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/file", handlers.get_editable_file),
+        ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/build", handlers.get_build_log),
         ("POST", "/ui/stack/plan-rollback", handlers.preview_rollback),
         ("POST", "/ui/stack/rollback", handlers.roll_back),
         ("POST", "/ui/stack/plan", handlers.preview_deploy),

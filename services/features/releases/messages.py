@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.records import Release, ReleaseError, ReleasePlan, ReleaseStatus
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_query, declare_user_write
@@ -90,6 +91,26 @@ class ReleaseProgress(Value, frozen=True, kw_only=True):
     """The stored status, or None if more events precede it."""
 
 
+class SaveBuildRequest(Order, frozen=True, kw_only=True):
+    """Store the record of a failed build, or of an image in one of the stack's releases."""
+
+    stack: str
+    record: BuildRecord
+
+
+class ListBuildsRequest(Value, frozen=True, kw_only=True):
+    """List the build records of a stack's images, oldest first. An empty digest selects the failed build."""
+
+    stack: str
+    digests: tuple[str, ...] = ()
+
+
+class BuildList(Value, frozen=True, kw_only=True):
+    records: tuple[BuildRecord, ...] = ()
+
+
+SAVE_BUILD = declare_user_write("control.save_build_record", SaveBuildRequest, Empty)
+LIST_BUILDS = declare_user_query("control.list_build_records", ListBuildsRequest, BuildList)
 START_RELEASE = declare_user_write("control.start_release", StartReleaseRequest, ReleaseReply)
 REPORT_REJECTION = declare_user_write("control.report_rejection", ReportRejectionRequest, Empty)
 FOLLOW_RELEASE = declare_user_query("control.follow_release", FollowReleaseRequest, ReleaseProgress)

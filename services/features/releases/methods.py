@@ -21,6 +21,14 @@ PART = MethodsPart(
             stack_access=StackAccess.OWN_STACK,
             is_self_authorizing=True,
         ),
+        FeatureMethod(
+            call=messages.SAVE_BUILD,
+            role=UserRole.OPERATOR,
+            stack_access=StackAccess.OWN_STACK,
+            is_serialized=True,  # Concurrent records could exceed the stack's limit.
+            is_self_authorizing=True,
+        ),
+        FeatureMethod(call=messages.LIST_BUILDS, role=UserRole.VIEWER, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.FOLLOW_RELEASE, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.GET_RELEASE, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.LIST_RELEASES, role=UserRole.VIEWER, stack_access=StackAccess.OWN_STACK),

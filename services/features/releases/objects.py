@@ -1,4 +1,4 @@
-"""Identifies the resources that store releases."""
+"""Identifies the resources that store releases and their builds."""
 
 from __future__ import annotations
 
@@ -7,5 +7,6 @@ from typing import Final
 from swarmbus.kit.model.objects_part import ObjectsPart
 
 RELEASE_KIND: Final = "swarmbus-release"
+BUILD_KIND: Final = "swarmbus-build-record"
 
-PART = ObjectsPart(private_resource_kinds=(RELEASE_KIND,))
+PART = ObjectsPart(private_resource_kinds=(RELEASE_KIND, BUILD_KIND))

@@ -53,11 +53,19 @@ def hash_files(directory: Path, names: Iterable[str]) -> str:
 
 
 def get_or_build_directory(
-    cache: Path, key: str, clock: Clock, build: Callable[[Path], object], *, entries_max: int = ENTRIES_MAX
+    cache: Path,
+    key: str,
+    clock: Clock,
+    build: Callable[[Path], object],
+    *,
+    entries_max: int = ENTRIES_MAX,
+    is_rebuilt: bool = False,
 ) -> Path:
     """Return the cache entry with this key. If it doesn't exist, call ``build`` to fill an empty directory first."""
     cache.mkdir(mode=0o700, parents=True, exist_ok=True)
     entry = cache / key
+    if is_rebuilt and entry.exists():
+        remove_atomically(entry)
     try:
         os.utime(entry)
     except FileNotFoundError:

@@ -28,6 +28,7 @@ from swarmbus.client.credential import Credential, save_credential
 from swarmbus.features.alerts import messages as alerts
 from swarmbus.features.recovery import messages as recovery
 from swarmbus.features.releases import messages as releases
+from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import SwarmError
@@ -431,6 +432,8 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     releases.GET_RELEASE.name: lambda _: [releases.ReleaseRequest(stack="prod", number=1)],
     releases.FOLLOW_RELEASE.name: lambda _: [releases.FollowReleaseRequest(stack="prod", number=1)],
     releases.START_RELEASE.name: lambda _: [releases.StartReleaseRequest(plan=ReleasePlan(stack="prod"))],
+    releases.SAVE_BUILD.name: lambda _: [releases.SaveBuildRequest(stack="prod", record=BuildRecord())],
+    releases.LIST_BUILDS.name: lambda _: [releases.ListBuildsRequest(stack="prod", digests=("",))],
     releases.REPORT_REJECTION.name: lambda _: [releases.ReportRejectionRequest(stack="prod")],
     operations.LIST_OPERATIONS.name: lambda _: [operations.ListOperationsRequest()],
     operations.START_OPERATION.name: lambda _: [operations.StartOperationRequest(kind="volume.test-restore")],

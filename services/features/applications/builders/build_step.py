@@ -18,7 +18,7 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
@@ -118,7 +118,9 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
         _preserve_empty_directories(staging)
         check_files(staging, list_built_files(staging))
 
-    return get_or_build_directory(request.cache / "builds", key, request.clock, build)
+    if (request.cache / "builds" / key).exists() and not request.no_cache:
+        request.log("reusing an earlier build of the same files")
+    return get_or_build_directory(request.cache / "builds", key, request.clock, build, is_rebuilt=request.no_cache)
 
 
 def list_built_files(directory: Path) -> list[str]:
@@ -228,7 +230,7 @@ def build_environment(
 def _run_and_report(request: BuildRequest, command: BuildCommand, directory: Path, env: Mapping[str, str]) -> None:
     request.report(f"building{f' {command.directory}' if command.directory else ''}: {command.label or command.line}")
     try:
-        ignored = _run_command(command, directory, env, request.canceled)
+        ignored = _run_command(request, command, directory, env)
     except FailedPrecondition as error:
         if not _run_fallback(request, command, directory, env):
             raise
@@ -280,7 +282,14 @@ def _run_or_restore(
         has_run = True
 
     key = compute_cache_key(_LAYOUT, tools, command.line, hash_files(directory, cached.inputs))
-    entry = get_or_build_directory(request.cache / "packages", key, request.clock, run, entries_max=_PACKAGE_SETS_MAX)
+    entry = get_or_build_directory(
+        request.cache / "package-sets",
+        key,
+        request.clock,
+        run,
+        entries_max=_PACKAGE_SETS_MAX,
+        is_rebuilt=request.no_cache,
+    )
     if not has_run and not any(entry.iterdir()):
         _run_and_report(request, command, directory, env)
     elif not has_run:
@@ -290,7 +299,7 @@ def _run_or_restore(
             _run_and_report(request, BuildCommand(cached.replay, directory=command.directory), directory, env)
 
 
-def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str], canceled: Event) -> str:
+def _run_command(request: BuildRequest, command: BuildCommand, directory: Path, env: Mapping[str, str]) -> str:
     """Run a command, and return the ignored error that it failed with, if any. Raises FailedPrecondition."""
     shell = (bash, "-o", "pipefail") if (bash := shutil.which("bash")) else ("/bin/sh",)
     with TemporaryFile() as log:
@@ -303,13 +312,15 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
             stderr=log,
             start_new_session=True,
         )
+        reader = _OutputReader(log.fileno(), request.log)
         try:
-            outcome = _wait_for_command(process, canceled)
+            outcome = _wait_for_command(process, request.canceled, reader)
         finally:
             # Also stop background processes, which could otherwise change the output after it is cached.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+        reader.forward(is_final=True)
         if not outcome:
             return ""
         log.seek(max(0, log.seek(0, os.SEEK_END) - _OUTPUT_BYTES_MAX))
@@ -330,12 +341,28 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str],
     raise error
 
 
-def _wait_for_command(process: subprocess.Popen[bytes], canceled: Event) -> str:
+class _OutputReader:
+    """Forwards a command's output in whole lines, so that no secret is split before it is masked."""
+
+    def __init__(self, descriptor: int, log: Callable[[str], None]) -> None:
+        self._descriptor, self._log, self._offset = descriptor, log, 0
+
+    def forward(self, *, is_final: bool = False) -> None:
+        start = max(self._offset, os.fstat(self._descriptor).st_size - _OUTPUT_BYTES_MAX)
+        data = os.pread(self._descriptor, _OUTPUT_BYTES_MAX, start)
+        if data := data if is_final else data[: data.rfind(b"\n") + 1]:
+            lines = data if start == self._offset else b"[part of the output is omitted]\n" + data.partition(b"\n")[2]
+            self._offset = start + len(data)
+            self._log(lines.decode(errors="replace").removesuffix("\n"))
+
+
+def _wait_for_command(process: subprocess.Popen[bytes], canceled: Event, reader: _OutputReader) -> str:
     """Return how a command failed, or an empty string if it succeeded.
 
     The command has its own session, so Ctrl-C doesn't reach it.
     """
     for _ in range(round(TIMEOUT_S / _POLL_INTERVAL_S)):
+        reader.forward()
         if canceled.is_set():
             return "was interrupted"
         with suppress(subprocess.TimeoutExpired):

@@ -11,15 +11,25 @@ from typing import Final
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import CommandExtension, Run
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.subcommands.service import show_service_logs
 from swarmbus.features.applications.cli.app_argument import add_app_argument, extract_apps
+from swarmbus.features.applications.cli.build_logs import show_build_log
 from swarmbus.kit.errors import DeadlineExceeded, Unavailable
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 NEW_PROCESS_POLL_S: Final = 2.0
 
 
+def _add_arguments(parser: CommandParser) -> None:
+    add_app_argument(parser)
+    add_boolean_flag(parser, "--build", help="show the log and versions of an application's or stack's last build")
+    parser.add_argument("--release", type=int, metavar="NUMBER", help="show the build of this release")
+
+
 async def _select_processes(context: Context, flags: argparse.Namespace) -> Run | None:
+    if flags.build or flags.release is not None:
+        return show_build_log
     apps = await extract_apps(context, flags, has_default=not flags.node)
     flags.refs += (each.id for processes in apps.values() for each in processes)
     return partial(_follow_apps, apps.keys()) if apps and flags.follow else None
@@ -47,4 +57,4 @@ async def _follow_apps(apps: Collection[str], context: Context, flags: argparse.
         return max(each.result() for each in streams if each.done())
 
 
-EXTENSION = CommandExtension(arguments=add_app_argument, prepare=_select_processes)
+EXTENSION = CommandExtension(arguments=_add_arguments, prepare=_select_processes)

@@ -19,6 +19,7 @@ from swarmbus.features.releases.workflows.planning.providers import (
     load_setup_provider,
     restore_attachments,
 )
+from swarmbus.features.releases.workflows.stack.build_history import fetch_pins
 from swarmbus.features.releases.workflows.stack.last_applied import follow_fingerprint
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 
@@ -35,6 +36,7 @@ __all__ = [
     "StackState",
     "TaskDataPart",
     "choose_image_tag",
+    "fetch_pins",
     "follow_fingerprint",
     "list_stopped_processes",
     "load_setup_provider",

@@ -6,13 +6,14 @@ import { row } from "./overview.js";
 import * as api from "./api.js";
 import { formatRelativeTime, pluralize } from "./format.js";
 import { confirm } from "./dialogs.js";
-import { menu } from "./lists.js";
+import { menu, requestRender } from "./lists.js";
 import { extend } from "./extensions.js";
 import { openRollback } from "./rollback.js";
-import { release, releases, stack as changeStack } from "./stack_api.js";
+import { buildLog, release, releases, stack as changeStack } from "./stack_api.js";
 import { stackEditor } from "./stack_editor.js";
 
 const REFRESH_S = 3;
+const FAILED_BUILD_REFRESH_S = 15;
 const ERROR_LINES_MAX = 3;
 const ERROR_LENGTH_MAX = 200;
 // A release in any other state is still active.
@@ -51,6 +52,30 @@ function releaseError(error, id, status) {
   return el("details", { id }, el("summary", {}, summary), text);
 }
 
+function logDetails(number, title, text, attributes = {}) {
+  const log = el("pre", { class: "reasons", tabindex: "0" }, text);
+  return el("details", { id: `build-${number}`, class: "build-log", ...attributes }, el("summary", {}, title), log);
+}
+
+// The IDs of the releases whose build log the user has expanded. Only those logs are fetched.
+const expanded = new Set();
+
+function releaseBuild({ id, number, state }, name) {
+  const log = expanded.has(id) && cachedQuery(`build ${id}`, state, () => buildLog(name, number));
+  const ontoggle = () => {
+    expanded.add(id);
+    requestRender();
+  };
+  const text = log ? log.loadError || log.text || "This release has no build log." : "Loading…";
+  return logDetails(number, "Build log and versions", text, { ontoggle });
+}
+
+function failedBuild({ name }, latest, state) {
+  const version = `${latest.id} ${Math.floor(state.now / FAILED_BUILD_REFRESH_S)}`;
+  const text = cachedQuery(`failed build ${name}`, version, () => buildLog(name, 0))?.text;
+  return text ? [logDetails(0, "The last build failed", text)] : [];
+}
+
 function releaseItem(entry, { name, services }, state) {
   const { number, failed_services: failed } = entry,
     status = OUTCOMES[entry.state] ?? "wait";
@@ -74,6 +99,7 @@ function releaseItem(entry, { name, services }, state) {
     ),
     entry.commit_message && el("div", {}, entry.commit_message),
     changeDetails(entry),
+    entry.has_build && releaseBuild(entry, name),
     el("div", { class: "faint" }, `${formatRelativeTime(entry.at, state.now)} by ${entry.by}, from ${entry.source}`),
     pending.length > 0 &&
       el(
@@ -111,6 +137,7 @@ export function releasesTab(item, state) {
   if (!result) return [];
   if (!result.length) return [el("p", { class: "none" }, result.loadError ?? "This stack has no recorded releases.")];
   return [
+    ...(result.some((each) => each.has_build) ? failedBuild(item, result[0], state) : []),
     el(
       "ol",
       { class: "releases" },

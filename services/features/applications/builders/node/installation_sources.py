@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -22,7 +23,7 @@ from swarmbus.features.applications.builders.node.version_ranges import (
     parse_version,
     satisfies_range,
 )
-from swarmbus.features.applications.builders.runtime_updates import RuntimeUpdate
+from swarmbus.features.applications.builders.pins import read_local_update, report_unavailable_pin
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.operations.packages import downloads
@@ -74,8 +75,7 @@ def ensure_host_node(request: BuildRequest, wanted: str, local: NodeInstallation
     """Return a Node.js for builds, or None if no release matches. Raises Unavailable, or ValueError for a bad range."""
     if local is not None and is_acceptable_release(wanted, local.version, local.lts_name):
         return local._replace(wanted=wanted)
-    versions = [*convert_range(wanted, _MAJORS[::2]), *convert_range(wanted, _MAJORS[1::2])]
-    selection = CondaSelection(_RECIPE, versions, get_host_platform())
+    selection = _select_for_host(wanted, _MAJORS[::2], _MAJORS[1::2])
     if (runtime := selection.find(request)) is None:
         try:
             version = choose_release(request, partial(is_acceptable_release, wanted))
@@ -85,11 +85,36 @@ def ensure_host_node(request: BuildRequest, wanted: str, local: NodeInstallation
     return _check_runs(_describe_runtime(runtime, selection.platform))._replace(wanted=wanted)
 
 
+def _select_for_host(wanted: str, *majors: range) -> CondaSelection:
+    return CondaSelection(_RECIPE, [x for each in majors for x in convert_range(wanted, each)], get_host_platform())
+
+
+def ensure_pinned_node(
+    request: BuildRequest, version: str, wanted: str, local: NodeInstallation | None
+) -> NodeInstallation | None:
+    """Return the Node.js of the last release or, with a warning, this host's."""
+    if local is not None and format_version(local.version) == version:
+        return local
+    major = parse_version(version)[0]
+    lts_name = _LTS_NAMES.get(major, "")
+    try:
+        with suppress(ValueError):  # The caller reports an invalid range.
+            for majors in ((range(major, major + 1),), (_MAJORS[::2], _MAJORS[1::2])):
+                if (found := _select_for_host(wanted, *majors).find(request)) and found.version == version:
+                    return _describe_runtime(found, get_host_platform())._replace(lts_name=lts_name)
+        if node := ensure_host_node(request, version, None):
+            return node._replace(lts_name=lts_name)
+        cause = "no such release exists"
+    except Unavailable as error:
+        cause = str(error)
+    report_unavailable_pin(request, f"Node.js {version}", cause)
+    return local
+
+
 def update_host_node(request: BuildRequest, node: NodeInstallation) -> NodeInstallation:
     """Return the release of the same major version that this or an earlier update selected. Raises FailedPrecondition."""
     major, name = node.version[0], f"Node.js {format_version(node.version)}"
-    record = RuntimeUpdate(request, name, node.wanted)
-    selection = CondaSelection(_RECIPE, convert_range(node.wanted, range(major, major + 1)), get_host_platform())
+    selection = _select_for_host(node.wanted, range(major, major + 1))
 
     def is_acceptable(version: Version, lts_name: str) -> bool:
         return version[0] == major and is_acceptable_release(node.wanted, version, lts_name)
@@ -104,7 +129,9 @@ def update_host_node(request: BuildRequest, node: NodeInstallation) -> NodeInsta
 
     try:
         if not request.updates_runtimes:
-            return install(record.read_version())._replace(wanted=node.wanted)
+            return install("" if request.pins else read_local_update(request, name, node.wanted))._replace(
+                wanted=node.wanted
+            )
         if node.wanted.lstrip("=v") == format_version(node.version):
             request.report(f"warning: the application pins {name}; to update it, specify {major}")
         try:
@@ -115,10 +142,9 @@ def update_host_node(request: BuildRequest, node: NodeInstallation) -> NodeInsta
                 f"checking {downloads.CHANNEL} for a newer Node.js, because the usual download failed: {error}"
             )
             selection.update(request, str(major))
-            updated = install(newest := downloads.CHANNEL)
+            updated = install(downloads.CHANNEL)
     except Unavailable as error:
         raise build_update_error(name, error) if request.updates_runtimes else error from None
-    record.store_version(newest)
     return updated._replace(wanted=node.wanted)
 
 

@@ -28,6 +28,7 @@ from swarmbus.features.applications.builders.node.fixed_port import with_port_re
 from swarmbus.features.applications.builders.node.installation_sources import (
     MIRROR_HINT,
     ensure_host_node,
+    ensure_pinned_node,
     ensure_portable_node,
     is_acceptable_release,
     update_host_node,
@@ -43,6 +44,7 @@ from swarmbus.features.applications.builders.node.package_managers import (
     without_frozen_lock,
 )
 from swarmbus.features.applications.builders.node.version_ranges import Version, format_version, satisfies_range
+from swarmbus.features.applications.builders.pins import Pin
 from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES
 from swarmbus.features.applications.builders.toolchain import (
     CREDENTIAL_NAME,
@@ -253,7 +255,8 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
     if manager.lock and request.is_set(DISABLE_FROZEN_LOCKFILE):
         manager = without_frozen_lock(manager)
         warnings.append(f"{DISABLE_FROZEN_LOCKFILE} is set, so the packages may differ from {manager.lock}")
-    node = update_host_node(request, _choose_node(request, package, warnings))
+    pin = Pin("Node.js", request.env.get(NODE_VERSION, ""), _read_required_version(request, package)[0])
+    node = update_host_node(request, _choose_node(request, package, pin.read_runtime(request, "node"), warnings))
     executables = link_executables(request, node)
     host_env = _select_registry_variables(request, node)
     install_tools = partial(_install_tools, request, project, manager, node, executables, host_env)
@@ -295,6 +298,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         finish_commands=finish,
         discarded=tuple(posixpath.join(path, name) for path in ("", *project.members) for name in unused),
         cache_key=compute_cache_key(node.version, read_npm_version(node), settings),
+        pins=pin.encode({"node": format_version(node.version)}),
     )
     return with_port_redirection(request, toolchain) if runs_node else toolchain
 
@@ -330,11 +334,15 @@ def _find_unmet_minimum(request: BuildRequest, version: Version) -> tuple[str, s
     return "", ""
 
 
-def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str]) -> NodeInstallation:
-    """Return the Node.js to build with: this host's if it is acceptable, and otherwise a downloaded one."""
+def _choose_node(request: BuildRequest, package: NodePackage, pinned: str, warnings: list[str]) -> NodeInstallation:
+    """Return the Node.js to build with: the pinned one or this host's if it is acceptable, or else a downloaded one."""
     local = find_local_node(request.directory)
     local = local if local is not None and local.npm_directory is not None else None
-    if text := request.env.get(NODE_VERSION, "").strip():
+    wanted, source = _read_required_version(request, package)
+    text = request.env.get(NODE_VERSION, "").strip()
+    if pinned:
+        local = ensure_pinned_node(request, pinned, text or wanted, local)
+    if text:
         # An unusable value isn't an error, because the variable may have been set for another purpose.
         try:
             with suppress(ValueError):
@@ -343,7 +351,6 @@ def _choose_node(request: BuildRequest, package: NodePackage, warnings: list[str
             warnings.append(f"{NODE_VERSION} is ignored, because {text[:40]!r} matches no Node.js release")
         except (Unavailable, FailedPrecondition) as error:
             warnings.append(f"{NODE_VERSION} is ignored, because {text[:40]!r} cannot be installed: {error}")
-    wanted, source = _read_required_version(request, package)
     if local is not None and not wanted:
         wanted, source = _find_unmet_minimum(request, local.version)
 

@@ -1,14 +1,16 @@
 """Determines the packages that an application needs on a target, from any supported dependency file.
 
-A resolution is cached, so that unpinned packages keep their versions until an input changes. The exception is a
-requirement whose content can change without notice, such as a Git branch. Unlike PyPI, a private index can replace a
-file, so the files of its packages are looked up again.
+Unpinned packages keep the versions of the last release until the requirements change. A resolution is also cached,
+unless a requirement's content can change without notice, as with a Git branch. Unlike PyPI, a private index can replace
+a file, so the files of its packages are looked up again.
 """
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -16,7 +18,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion, Version
 
+from swarmbus.features.applications.builders.pins import Pin, report_unavailable_pin
 from swarmbus.features.applications.builders.python.distributions import Package, PackageFile, list_locked_packages
 from swarmbus.features.applications.builders.python.drivers import list_driver_limits
 from swarmbus.features.applications.builders.python.extras import Extra
@@ -46,7 +50,7 @@ from swarmbus.features.applications.builders.python.workspace import METADATA_FI
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
-from swarmbus.operations.packages.python_target import Target
+from swarmbus.operations.packages.python_target import GLIBC_BASELINE, Target
 from swarmbus.operations.packages.uv import UvFailed
 
 UNUSABLE_PACKAGES_MAX: Final = 25
@@ -179,42 +183,85 @@ class Resolver:
     def resolve_list(
         self, wanted: RequirementList, target: Target, python: Path, limits: Sequence[str] = ()
     ) -> Resolution:
-        mutable = [line for line in wanted.lines if _REMOTE_URL.search(line) and not _PINNED_COMMIT.search(line)]
-        projects = list(self._find_local_projects(wanted))
-        sources = [each for project in projects for each in _list_source_tables(project)]
-        if mutable or any("git" in each or "url" in each for each in sources):
-            names = (each.name for each in map(parse_requirement, mutable) if each is not None)
-            return self._compile(wanted, target, python, [*limits, *(f"--refresh-package={name}" for name in names)])
-        inputs = [*wanted.local_files, *(file for each in projects for file in _list_metadata_files(each))]
-        key = compute_cache_key(
-            repr(wanted) + "".join((*self._list_extra_flags(wanted), *limits)),
-            repr(target),
-            self._settings_hash,
-            [(each, hash_path(each)) for each in inputs],
+        request, projects = self._workspace.request, list(self._find_local_projects(wanted))
+        glibc = f" with glibc 2.{target.glibc}" if target.glibc != GLIBC_BASELINE else ""
+        pin = Pin(
+            f"Python packages for {target.architecture or 'the build'}{glibc}",
+            # Logins and the directories of local files differ between computers.
+            [re.sub(r"file://\S*/|//[^/\s]*@", "", each) for each in (*wanted.lines, *wanted.constraints)],
+            [_describe_dependencies(each) for each in projects],
+            (target.minor_version, *self._list_extra_flags(wanted), *limits),
         )
+        # A target without an ABI is used only to choose a Python version.
+        is_update = request.updates_runtimes and bool(target.abi)
+        preferred = {} if is_update else pin.read_versions(request)
+        mutable = [line for line in wanted.lines if _REMOTE_URL.search(line) and not _PINNED_COMMIT.search(line)]
+        sources = [each for project in projects for each in _list_source_tables(project)]
+        if is_update or mutable or any("git" in each or "url" in each for each in sources):
+            names = (each.name for each in map(parse_requirement, mutable) if each is not None)
+            flags = ["--refresh"] if is_update else [f"--refresh-package={name}" for name in names]
+            found = self._compile(wanted, target, python, [*limits, *flags], preferred)
+        else:
+            found = self._resolve_cached(wanted, target, python, limits, preferred)
+        if target.abi:
+            self._workspace.pins |= pin.encode(_map_versions(found.packages))
+            for name, version in _map_versions(found.packages).items():
+                if preferred.get(name, version) != version:
+                    report_unavailable_pin(request, f"{name} {preferred[name]}", f"uv selected {version}")
+        return found
+
+    def _resolve_cached(
+        self, wanted: RequirementList, target: Target, python: Path, limits: Sequence[str], preferred: Mapping[str, str]
+    ) -> Resolution:
+        workspace, cache = self._workspace, self._workspace.request.cache / "python-resolutions"
+        inputs = [
+            *wanted.local_files,
+            *(x for each in self._find_local_projects(wanted) for x in _list_metadata_files(each)),
+        ]
+
+        def compute_key(convert: Callable[[str], str]) -> str:
+            text = convert(repr(wanted)) + "".join((*self._list_extra_flags(wanted), *limits))
+            files = [(convert(str(each)), hash_path(each)) for each in inputs]
+            return compute_cache_key(text, repr(target), self._settings_hash, files)
 
         def store(entry: Path) -> None:
-            resolution = self._compile(wanted, target, python, list(limits))
+            resolution = self._compile(wanted, target, python, list(limits), preferred)
             if resolution.unusable:
                 raise _IncompleteResolution(resolution)
             (entry / "packages.json").write_bytes(msgspec.json.encode(resolution.packages))
+            (entry / "directory").write_bytes(bytes(workspace.directory))
 
-        request = self._workspace.request
-        try:
-            entry = get_or_build_directory(
-                request.cache / "python-resolutions", key, request.clock, store, entries_max=_CACHE_ENTRIES_MAX
+        def is_usable(entry: Path) -> bool:
+            return entry.exists() and all(
+                preferred.get(x.name, x.version) == x.version for x in self._read_entry(entry)
             )
+
+        # Earlier versions included the application's path in the key.
+        keys = (compute_key(str), portable := compute_key(workspace.without_location))
+        key = next((each for each in keys if is_usable(cache / each)), "")
+        key = key or (compute_cache_key(portable, preferred) if preferred else portable)
+        try:
+            entry = get_or_build_directory(cache, key, workspace.request.clock, store, entries_max=_CACHE_ENTRIES_MAX)
         except _IncompleteResolution as incomplete:
             return incomplete.resolution
-        packages = msgspec.json.decode((entry / "packages.json").read_bytes(), type=list[Package])
+        packages = self._read_entry(entry)
         flags = [flag for each in packages for flag in each.refresh_flags]
         # Skip the refresh if the target has no ABI. Such a target is used only to choose a Python version.
         if not flags or not target.abi:
             return Resolution(packages, [])
         pins = [f"{each.name}=={each.version}" for each in packages if each.version and not each.directory]
-        return self._compile(replace(wanted, constraints=[*wanted.constraints, *pins]), target, python, flags)
+        return self._compile(replace(wanted, constraints=[*wanted.constraints, *pins]), target, python, flags, {})
 
-    def _compile(self, wanted: RequirementList, target: Target, python: Path, flags: list[str]) -> Resolution:
+    def _read_entry(self, entry: Path) -> list[Package]:
+        """Return the packages of a cached resolution, with the paths of this checkout."""
+        packages = msgspec.json.decode((entry / "packages.json").read_bytes(), type=list[Package])
+        new = self._workspace.directory
+        old = os.fsdecode((entry / "directory").read_bytes()) if (entry / "directory").exists() else new
+        return self._restore_paths(packages, lambda x: new / x.relative_to(old) if x.is_relative_to(old) else x)
+
+    def _compile(
+        self, wanted: RequirementList, target: Target, python: Path, flags: list[str], preferred: Mapping[str, str]
+    ) -> Resolution:
         """Run uv's resolver. It stops at the first unavailable package, so exclude that one and repeat."""
         workspace = self._workspace
         for project in self._find_local_projects(wanted):
@@ -224,6 +271,8 @@ class Resolver:
         if wanted.project is not None:
             inputs.append(str(workspace.copy_project(wanted.project) / PYPROJECT))
         output = workspace.create_directory() / "pylock.toml"
+        if preferred:
+            output.write_text(_format_preferences(preferred))
         args = (
             "pip", "compile", "--quiet", "--no-header", "--no-universal", "--output-file", str(output), *inputs,
             "--python", str(python), *target.uv_options, "--constraints", workspace.write_lines(wanted.constraints),
@@ -269,9 +318,11 @@ class Resolver:
             projects += [each for each in paths if each.is_dir() and each not in projects]
             del projects[LOCAL_PROJECTS_MAX:]
 
-    def _restore_paths(self, packages: Sequence[Package]) -> list[Package]:
-        """Replace paths in the copies of local projects with the original paths."""
-        find_original = self._workspace.find_original
+    def _restore_paths(
+        self, packages: Sequence[Package], convert: Callable[[Path], Path] | None = None
+    ) -> list[Package]:
+        """Convert paths: by default, from those in the copies of local projects to the original ones."""
+        find_original = convert or self._workspace.find_original
 
         def restore(file: PackageFile) -> PackageFile:
             return file if (path := file.local_path) is None else replace(file, url=find_original(path).as_uri())
@@ -339,6 +390,30 @@ class Resolver:
                 raise _stale_lock_error()
             self.has_updated_lock = True
         return read_toml(output), output.parent
+
+
+def _map_versions(packages: Sequence[Package]) -> dict[str, str]:
+    """Return the versions of the packages, except for local projects and Git commits."""
+    released = (x for x in packages if not x.directory and not (x.source and x.source.url.startswith("git+")))
+    return {each.name: each.version for each in released if each.version}
+
+
+def _format_preferences(versions: Mapping[str, str]) -> str:
+    """Return an output file for uv, which keeps its versions where the requirements allow, and adds none of them."""
+    tables = []
+    for name, version in versions.items():
+        with suppress(InvalidVersion):
+            tables.append(f'{{name = "{name}", version = "{Version(version)}"}}')
+    return f'lock-version = "1.0"\ncreated-by = "uv"\npackages = [{", ".join(tables)}]\n'
+
+
+def _describe_dependencies(project: Path) -> str:
+    """Return a text that changes with a local project's dependencies, but not with its other settings."""
+    table = read_pyproject_table(project, "project")
+    if "dependencies" not in table:
+        return "".join(map(hash_path, _list_metadata_files(project)))
+    others = (read_pyproject_table(project, "dependency-groups"), read_pyproject_table(project, "tool", "uv"))
+    return repr((table["dependencies"], table.get("optional-dependencies"), others))
 
 
 def _list_releases(lock: Path) -> set[str]:

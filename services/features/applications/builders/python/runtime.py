@@ -131,7 +131,8 @@ class RuntimeBuilder:
         modules = [request.directory / name for name in request.files if name.endswith(".py") and name != "setup.py"]
         needs_setuptools = _imports_setuptools_module(modules, plan.target)
         # The requirement lines are sorted, because their order doesn't affect the result.
-        inputs = (plan.interpreter_dir, sorted(plan.wheels), plan.wheel_hashes, built, has_src, needs_setuptools)
+        wheels = sorted(map(self._workspace.without_location, plan.wheels))
+        inputs = (plan.interpreter_dir, wheels, plan.wheel_hashes, built, has_src, needs_setuptools)
         hooks = [hook] if (hook := build_django_hook(request.is_set) + build_port_hook(request)) else []
         key = compute_cache_key(_LAYOUT, inputs, self._is_setuptools_pinned(plan.target), *hooks)
 

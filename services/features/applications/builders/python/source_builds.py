@@ -36,7 +36,10 @@ def build_package(workspace: Workspace, package: Package, interpreter: Interpret
         identity = [workspace.hash_project(project), location]
     else:
         path = package.source.local_path
-        identity = [package.format_requirement(package.source), hash_path(path) if path else ""]
+        identity = [
+            workspace.without_location(package.format_requirement(package.source)),
+            hash_path(path) if path else "",
+        ]
 
     def build(target: Path) -> None:
         request.report(f"building {package.label} from source")
@@ -49,7 +52,12 @@ def build_package(workspace: Workspace, package: Package, interpreter: Interpret
 
     key = compute_cache_key(_LAYOUT, identity, interpreter.program, workspace.compiler_env)
     return get_or_build_directory(
-        request.cache / "python-packages", key, request.clock, build, entries_max=_CACHE_ENTRIES_MAX
+        request.cache / "python-packages",
+        key,
+        request.clock,
+        build,
+        entries_max=_CACHE_ENTRIES_MAX,
+        is_rebuilt=request.no_cache,
     )
 
 

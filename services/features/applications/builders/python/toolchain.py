@@ -162,6 +162,7 @@ def _build_with_extras(
         build_commands=(BuildCommand("mkdocs build", "list MkDocs, its theme, and its plugins in requirements.txt"),)
         * is_site,
         finish_commands=last,
+        pins=workspace.pins,
     )
 
 

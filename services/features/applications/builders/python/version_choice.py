@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.version import InvalidVersion, Version
 
+from swarmbus.features.applications.builders.pins import Pin, report_unavailable_pin
 from swarmbus.features.applications.builders.python.distributions import Package, select_wheel
 from swarmbus.features.applications.builders.python.package_date import compute_newest_minor
 from swarmbus.features.applications.builders.python.pipenv import read_pipenv_python_version
@@ -22,7 +23,7 @@ from swarmbus.features.applications.builders.python.project_files import (
     read_toml,
 )
 from swarmbus.features.applications.builders.python.resolver import Resolver
-from swarmbus.features.applications.builders.python.workspace import Workspace
+from swarmbus.features.applications.builders.python.workspace import Workspace, hash_path
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.operations.packages.interpreter_sources import (
@@ -84,9 +85,50 @@ class _Candidate(NamedTuple):
 
 def choose_interpreter(workspace: Workspace, resolver: Resolver, architectures: Sequence[str]) -> VersionChoice:
     """Return the interpreter for an application. Raises InvalidArgument or FailedPrecondition."""
-    if workspace.request.updates_runtimes:
-        update_app_interpreter(workspace.request, _choose_version(workspace, resolver, architectures).interpreter)
-    return _choose_version(workspace, resolver, architectures)
+    request, choice = workspace.request, _choose_version(workspace, resolver, architectures)
+    if request.updates_runtimes:
+        update_app_interpreter(request, choice.interpreter)
+        choice = _choose_version(workspace, resolver, architectures)
+        # An older uv may lack the pinned release, and an update must not downgrade.
+        pinned = _read_pinned_version(workspace, choice.interpreter.request)
+        if pinned and Version(pinned).release > choice.interpreter.target.version:
+            choice = choice._replace(interpreter=_ensure_pinned(workspace, choice.interpreter.request))
+    for pin in (Pin("Python", choice.interpreter.request), _create_series_pin(workspace, resolver)):
+        workspace.pins |= pin.encode({"python": choice.interpreter.target.full_version})
+    return choice
+
+
+def _create_series_pin(workspace: Workspace, resolver: Resolver) -> Pin:
+    """Return the pin for the minor version, which the dependencies determine unless the application names one."""
+    named = [workspace.request.env.get(VERSION_VARIABLE), *_list_named_versions(workspace.directory, resolver.file)]
+    return Pin("Python", named, resolver.file and hash_path(resolver.file), str(resolver.date))
+
+
+def _read_pinned_version(workspace: Workspace, wanted: str) -> str:
+    """Return the last release's version for a request, if it satisfies the request."""
+    pinned = Pin("Python", wanted).read_runtime(workspace.request, "python")
+    try:
+        return pinned if pinned and pinned in SpecifierSet(f"=={wanted}.*" if wanted[0].isdigit() else wanted) else ""
+    except InvalidSpecifier:  # The request is for another implementation, such as PyPy.
+        return ""
+
+
+def _ensure_interpreter(workspace: Workspace, wanted: str) -> Interpreter:
+    request = workspace.request
+    return ensure_app_interpreter(request, wanted) if request.updates_runtimes else _ensure_pinned(workspace, wanted)
+
+
+def _ensure_pinned(workspace: Workspace, wanted: str) -> Interpreter:
+    """Return the interpreter of the last release, or else any that satisfies a request. Raises Unavailable."""
+    request = workspace.request
+    if pinned := _read_pinned_version(workspace, wanted):
+        if (found := find_app_interpreter(request, wanted)) and found.target.full_version == pinned:
+            return found
+        try:
+            return ensure_app_interpreter(request, pinned)._replace(request=wanted)
+        except Unavailable as error:
+            report_unavailable_pin(request, f"Python {pinned}", error)
+    return ensure_app_interpreter(request, wanted)
 
 
 def _choose_version(workspace: Workspace, resolver: Resolver, architectures: Sequence[str]) -> VersionChoice:
@@ -203,7 +245,7 @@ def _install_named_version(workspace: Workspace, file: str, request: str) -> Ver
     errors = []
     for each in dict.fromkeys(requests):
         try:
-            interpreter = ensure_app_interpreter(workspace.request, each)
+            interpreter = _ensure_interpreter(workspace, each)
         except Unavailable as error:
             errors.append(error)
             continue
@@ -230,7 +272,7 @@ def _choose_supported_version(
     # which avoids downloading them.
     first = next((found for each in candidates if (found := find(each.request)) is not None), None)
     try:
-        python = (first or ensure_app_interpreter(workspace.request, candidates[0].request)).program
+        python = (first or _ensure_interpreter(workspace, candidates[0].request)).program
     except Unavailable as error:
         raise _installation_error(f"Python 3.{candidates[0].version[1]}", error, "check your connection") from None
     probe = partial(_find_unsupported_packages, resolver, python, architectures)
@@ -240,8 +282,12 @@ def _choose_supported_version(
         reason = f"the project requires {allowed.text}"
     if not limited_by and resolver.date is not None:
         reason = f"the closest to {resolver.date}"
+    pinned = _create_series_pin(workspace, resolver).read_runtime(workspace.request, "python")
+    earlier = next((each for each in candidates if pinned.startswith(f"3.{each.version[1]}.")), best)
+    if earlier != best and _find_best_candidate([earlier, best], probe)[0] == earlier:
+        best, reason = earlier, "as in the last release"
     try:
-        interpreter = ensure_app_interpreter(workspace.request, best.request)
+        interpreter = _ensure_interpreter(workspace, best.request)
     except Unavailable:
         installed = {each: found for each in candidates if (found := find(each.request)) is not None}
         interpreter = installed[_find_best_candidate(list(installed), probe)[0]]

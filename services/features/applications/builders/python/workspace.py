@@ -60,6 +60,8 @@ class Workspace:
         """The directory of the Python project, which is the application's directory or one inside it."""
         self.root = find_workspace_root(project) or project
         """The root of the project's uv workspace, or else the project's directory."""
+        self.pins: dict[str, str] = {}
+        """The versions that were selected so far."""
         self._scratch = scratch.resolve()
         self._copies = self._scratch / "sources"
         self._copied: set[Path] = set()
@@ -88,6 +90,11 @@ class Workspace:
                 return run("--build-constraints", self.write_lines(constraints))
             except UvFailed as second:
                 raise (error if "No solution found" in second.stderr else second) from None
+
+    def without_location(self, text: str) -> str:
+        """Return a text for a cache key, in which paths don't depend on where the application is checked out."""
+        forms = "|".join(map(re.escape, (self.directory.as_uri(), str(self.directory))))
+        return re.sub(rf"(?<![\w/.-])(?:{forms})(?=[/'\"]|$)", ".", text)
 
     def create_directory(self) -> Path:
         return Path(mkdtemp(dir=self._scratch))

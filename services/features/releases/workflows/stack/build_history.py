@@ -1,0 +1,74 @@
+"""Saves the records of a deployment's builds, and reads the versions that the next build reuses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+
+from swarmbus.features.releases.build_records import BuildRecord, pack_build
+from swarmbus.features.releases.core.build_log import BuildLog
+from swarmbus.features.releases.records import ReleaseState
+from swarmbus.kit.errors import SwarmError, Unimplemented
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.operations.context import Context
+from swarmbus.spec.stack.build import ImageBuildOptions
+
+SAVE_TIMEOUT_S: Final = 15.0
+BuildLogs = defaultdict[ImageBuildOptions, BuildLog]
+
+
+@asynccontextmanager
+async def collect_build_logs(context: Context, stack: str) -> AsyncIterator[BuildLogs]:
+    """Yield the logs of a deployment's builds. If a build fails, save its log."""
+    logs: BuildLogs = defaultdict(BuildLog)
+    try:
+        yield logs
+    except Exception:
+        await save_builds(context, stack, [pack_build("", x.text, {}) for x in logs.values() if x.has_failed][:1])
+        raise
+
+
+async def save_builds(context: Context, stack: str, records: Iterable[BuildRecord], *, is_update: bool = False) -> None:
+    """Store records, or print a warning. An earlier leader causes one only if the user requested newer versions."""
+    for record in records:
+        try:
+            async with asyncio.timeout(SAVE_TIMEOUT_S):
+                await context.client.releases.save_build(stack, record)
+        except (SwarmError, TimeoutError) as error:
+            is_old = isinstance(error, Unimplemented)
+            if record.digest and (is_update or not is_old):
+                reason = "the leader runs an earlier version" if is_old else str(error) or "the leader didn't respond"
+                context.output.print_to_stderr(
+                    f"warning: the build's log and versions were not saved, so the next build may use others: {reason}"
+                )
+
+
+async def fetch_pins(
+    context: Context, owners: Sequence[ServiceSpec], existing: Collection[ServiceSpec], *, needs_trust: bool
+) -> dict[str, str]:
+    """Return the versions in the image that these services run, or else in their last release that has a record.
+
+    ``needs_trust`` omits those that an operator could choose: another version of a package runs other install scripts.
+    """
+    stack, names = owners[0].annotations.labels.get(STACK_LABEL, ""), {each.annotations.name for each in owners}
+    images = [each.task.container.image for each in existing if each.annotations.name in names]
+    try:
+        good = [each for each in await context.client.releases.list(stack) if each.state is ReleaseState.SUCCEEDED]
+        images += (image for each in reversed(good) for name, image in each.images.items() if name in names)
+        is_withheld = False
+        for digest in filter(None, dict.fromkeys(split_image(each)[2] for each in images)):
+            records = await context.client.releases.list_builds(stack, [digest])
+            if usable := [each for each in records if each.is_trusted or not needs_trust]:
+                return max(usable, key=lambda each: each.after_release).unpack_pins()
+            if not is_withheld and (is_withheld := any(each.unpack_pins() for each in records)):
+                context.output.print_to_stderr(
+                    "note: this build doesn't reuse the versions that an operator or a confined build selected"
+                )
+    except Unimplemented:
+        pass
+    return {}
