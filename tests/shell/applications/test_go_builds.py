@@ -88,5 +88,5 @@ def test_go_update_selects_newest_patch_of_module_toolchain(tmp_path: Path, monk
         prepare_go(replace(request, updates_runtimes=True))
     assert prepare_go(request).version == "Go 1.24.2"
     monkeypatch.delenv("GOPROXY")
-    assert prepare_go(replace(request, updates_runtimes=True)).version == "Go 1.24.11"
-    assert prepare_go(request).host_env["GOTOOLCHAIN"] == "go1.24.11"
+    assert (updated := prepare_go(replace(request, updates_runtimes=True))).version == "Go 1.24.11"
+    assert prepare_go(replace(request, pins=updated.pins)).host_env["GOTOOLCHAIN"] == "go1.24.11"

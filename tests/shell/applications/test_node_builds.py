@@ -537,3 +537,30 @@ def test_unusable_version_variable_is_ignored_with_warning(tmp_path: Path, versi
     found = prepare_node(request)
     assert "22.2.0" in found.summary
     assert found.warnings[0].startswith("NODE_VERSION is ignored")
+
+
+@pytest.mark.usefixtures("mirror")
+def test_only_related_variable_repeats_installation(tmp_path: Path) -> None:
+    lock = json.dumps({"packages": {"node_modules/sharp": {"hasInstallScript": True}, "node_modules/stripe": {}}})
+    files = package() | {"package-lock.json": lock, ".npmrc": "omit=${LEFT_OUT}"}
+
+    def build(*names: str) -> list[str]:
+        return build_with_fake_npm(create_build_request(tmp_path, files, "node .", **dict.fromkeys(names, "1")))[0]
+
+    assert build() == ["ci"]
+    assert build("GREETING", "STRIPE_KEY", "NEXT_PUBLIC_URL") == []
+    for name in ("npm_config_omit", "CXXFLAGS", "PUPPETEER_SKIP_DOWNLOAD", "SHARP_FORCE_GLOBAL_LIBVIPS", "LEFT_OUT"):
+        assert build(name) == ["ci"], name
+    assert build_with_fake_npm(replace(create_build_request(tmp_path, files, "node ."), no_cache=True))[0] == ["ci"]
+
+
+@pytest.mark.usefixtures("mirror")
+def test_nodejs_keeps_version_of_release_if_declaration_allows(tmp_path: Path) -> None:
+    request = create_build_request(tmp_path, package(engines={"node": "22"}), "node .")
+    (key,) = prepare_node(request).pins
+    for pinned, expected in {"22.1.0": "22.1.0", "18.0.0": "22.2.0", "22.9.9": "22.2.0", "../x": "22.2.0"}.items():
+        assert prepare_node(replace(request, pins={key: f"node={pinned}"})).pins == {key: f"node={expected}"}
+    request = replace(request, pins={key: "node=22.1.0"})
+    assert prepare_node(replace(request, updates_runtimes=True)).version == "Node.js 22.2.0"
+    write_files(request.directory, package(engines={"node": ">=22"}))
+    assert prepare_node(request).version == "Node.js 22.2.0"

@@ -19,9 +19,13 @@ from msgspec.structs import replace
 from swarmbus.features.applications.builders.node.distributions import NodeInstallation
 from swarmbus.features.applications.builders.node.installation_sources import convert_range, update_host_node
 from swarmbus.features.applications.builders.packaging import prepare_toolchains
+from swarmbus.features.applications.builders.python.resolver import Resolver
+from swarmbus.features.applications.builders.python.version_choice import choose_interpreter
+from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.packages.build_cache import compute_cache_key
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.elf_edits import add_library_path
 from swarmbus.operations.packages.interpreter_sources import (
@@ -31,7 +35,7 @@ from swarmbus.operations.packages.interpreter_sources import (
 )
 from swarmbus.operations.packages.solver import SUBDIRECTORIES
 from swarmbus.operations.packages.uv import find_uv
-from tests.support.inputs.source_apps import create_build_request
+from tests.support.inputs.source_apps import create_build_request, write_files
 from tests.support.third_party.language_runtimes import build_offline_environment
 from tests.support.third_party.python_trees import FOREIGN_ARCH, NATIVE_ARCH
 
@@ -193,6 +197,7 @@ def test_nodejs_update_stays_in_major_version_and_applies_to_later_deployments(t
     files = {"bin/node": "#!/bin/sh", "lib/node_modules/npm/package.json": '{"version": "10"}'}
     request = create_build_request(tmp_path, {"package.json": "{}"}, "npm start", architectures=(NATIVE_ARCH,))
     update = replace(request, updates_runtimes=True)
+    pins: Mapping[str, str] = {}
     for version, used, expected in (
         ("22.3.0", request, "22.3.0"),
         ("22.4.1", request, "22.3.0"),
@@ -200,11 +205,13 @@ def test_nodejs_update_stays_in_major_version_and_applies_to_later_deployments(t
         ("22.4.2", update, "22.4.2"),
     ):
         publish(channel, NATIVE_ARCH, "nodejs", version, files)
-        assert prepare_toolchains(used)[0].version == f"Node.js {expected}"
+        (found,) = prepare_toolchains(replace(used, pins=pins))
+        assert found.version == f"Node.js {expected}"
+        pins = found.pins
     shutil.rmtree(channel)
     with pytest.raises(FailedPrecondition, match="cannot update Node"):
         prepare_toolchains(update)
-    assert prepare_toolchains(request)[0].version == "Node.js 22.4.2"
+    assert prepare_toolchains(replace(request, pins=pins))[0].version == "Node.js 22.4.2"
 
 
 def test_nodejs_update_replaces_local_node_with_official_release(
@@ -218,8 +225,10 @@ def test_nodejs_update_replaces_local_node_with_official_release(
     monkeypatch.setenv("NODEJS_ORG_MIRROR", release.parent.as_uri())
     monkeypatch.setenv("PATH", "/usr/bin:/bin")
     request, local = create_build_request(tmp_path, {"app.js": ""}), NodeInstallation(tmp_path, tmp_path, (22, 3, 0))
-    requests = (request, replace(request, updates_runtimes=True), request)
-    assert [update_host_node(each, local).version for each in requests] == [(22, 3, 0), (22, 4, 1), (22, 4, 1)]
+    requests = (request, replace(request, updates_runtimes=True))
+    assert [update_host_node(each, local).version for each in requests] == [(22, 3, 0), (22, 4, 1)]
+    write_files(request.cache / "runtime-updates", {compute_cache_key(("Node.js 22.3.0", "")): "22.4.1"})
+    assert update_host_node(request, local).version == (22, 4, 1), "an update that this computer recorded applies"
 
 
 @needs_uv
@@ -232,3 +241,18 @@ def test_python_update_fetches_newest_patch_from_conda_forge(tmp_path: Path, cha
     assert current.target.version == (3, 12, 1)
     update_app_interpreter(replace(request, updates_runtimes=True), current)
     assert ensure_app_interpreter(request, ">=3.12").target.version == (3, 12, 10)
+
+
+@needs_uv
+@pytest.mark.parametrize("named", ["3.14", ""])
+def test_python_keeps_version_of_release_until_update(tmp_path: Path, channel: Path, named: str) -> None:
+    request = create_build_request(tmp_path, {".python-version": named})
+    for patch, is_update, expected in ((1, False, 1), (2, False, 1), (3, True, 3), (4, False, 3)):
+        script = f"#!/bin/sh\necho '{json.dumps([(3, 14, patch), 'cpython', 'cpython-314'])}'"
+        publish(channel, NATIVE_ARCH, "python", f"3.14.{patch}", {"bin/python3": script})
+        workspace = Workspace(replace(request, updates_runtimes=is_update), tmp_path, request.directory)
+        choice = choose_interpreter(workspace, Resolver(workspace, None), [NATIVE_ARCH])
+        assert choice.interpreter.target.version == (3, 14, expected)
+        request = replace(request, pins=workspace.pins)
+        for cache in (request.cache, tmp_path / "packages"):
+            shutil.rmtree(cache)

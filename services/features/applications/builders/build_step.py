@@ -84,8 +84,8 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
     Raises FailedPrecondition if a command fails, or InvalidArgument if its output can't be uploaded.
     """
     commands = list_build_commands(request, toolchains)
-    env = _DEFAULT_ENV | {name: value for each in toolchains for name, value in each.build_env.items()}
-    env |= request.env
+    defaults = _DEFAULT_ENV | {name: value for each in toolchains for name, value in each.build_env.items()}
+    env = defaults | dict(request.env)
     discarded = [*request.build_only_files, *(name for each in toolchains for name in each.discarded)]
     sources = [*request.files, *request.build_only_files]
     tools = [(each.cache_key, each.build_path, each.task_path) for each in toolchains]
@@ -106,7 +106,7 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
                 directory = staging / command.directory
                 if command.cached is not None:
                     _run_or_restore(
-                        request, command, directory, variables, compute_cache_key(platform.platform(), env, tools)
+                        request, command, directory, variables, compute_cache_key(platform.platform(), defaults, tools)
                     )
                 elif command.is_needed is None or command.is_needed(directory):
                     _run_and_report(request, command, directory, variables)
@@ -281,7 +281,10 @@ def _run_or_restore(
             copy_directories(directory, entry)
         has_run = True
 
-    key = compute_cache_key(_LAYOUT, tools, command.line, hash_files(directory, cached.inputs))
+    for old in request.cache.glob(f"packages/{'[0-9a-f]' * 64}/"):  # Earlier versions stored these among the downloads.
+        shutil.rmtree(old, ignore_errors=True)
+    variables = {name: request.env[name] for name in cached.variables}
+    key = compute_cache_key(_LAYOUT, tools, variables, command.line, hash_files(directory, cached.inputs))
     entry = get_or_build_directory(
         request.cache / "package-sets",
         key,

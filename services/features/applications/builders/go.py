@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.builders.runtime_updates import RuntimeUpdate
+from swarmbus.features.applications.builders.pins import Pin, read_local_update
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.go import GO_MOD, GoProgram, list_go_programs
@@ -62,7 +62,8 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
     go = shutil.which("go") or str(download_tool(request, _GO, f">=1.{_SWITCHING_MINOR}") / "go/bin/go")
     settings = _read_go_settings(go)
     version = _read_module_version(request, go) or settings["GOVERSION"]
-    if newer := _find_newer_toolchain(request, go, version):
+    pin = Pin("Go", version)
+    if newer := _find_newer_toolchain(request, go, version, pin.read_runtime(request, "go")):
         settings["GOTOOLCHAIN"] = settings["GOVERSION"] = version = newer
     version = f"Go {version.removeprefix('go')}"
     env = {"GOOS": "linux", "CGO_ENABLED": str(int(uses_c)), "GOFLAGS": "-trimpath -buildvcs=false"}
@@ -88,6 +89,7 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
             for line in _list_lines(each, architectures)
         ),
         discarded=("vendor",) if "vendor/modules.txt" in request.files else (),
+        pins=pin.encode({"go": newer.removeprefix("go")} if newer else {}),
         cache_key=settings["GOVERSION"],
     )
 
@@ -147,15 +149,18 @@ def _read_module_version(request: BuildRequest, go: str) -> str:
     return str(json.loads(output)["GOVERSION"])
 
 
-def _find_newer_toolchain(request: BuildRequest, go: str, current: str) -> str:
+def _find_newer_toolchain(request: BuildRequest, go: str, current: str, pinned: str) -> str:
     """Return the patch release that this or an earlier update selected, if any. Raises FailedPrecondition."""
-    name, record = f"Go {current.removeprefix('go')}", RuntimeUpdate(request, current)
+    name, selected = (
+        f"Go {current.removeprefix('go')}",
+        f"go{pinned}" if pinned else read_local_update(request, current),
+    )
     if request.env.get("GOTOOLCHAIN"):
         if request.updates_runtimes:
             request.report(f"warning: the application's GOTOOLCHAIN selects {name}; to update it, unset that variable")
         return ""
     if not request.updates_runtimes:
-        return record.read_version()
+        return selected
     found = re.match(r"go1\.(\d+)(?:\.(\d+))?", current)
     if found is None or int(found[1]) < _SWITCHING_MINOR:
         error = FailedPrecondition(f"cannot update {name}: it can't download other toolchains")
@@ -166,10 +171,10 @@ def _find_newer_toolchain(request: BuildRequest, go: str, current: str) -> str:
         patch = newest.removeprefix(f"go1.{found[1]}.")
         if patch.isdigit() and int(patch) > int(found[2] or -1):
             _run_go(request, go, Path("/"), "version", toolchain=newest)  # Downloads and verifies the toolchain.
-            record.store_version(newest)
+            selected = newest
     except FailedPrecondition as failure:
         raise build_update_error(name, failure) from None
-    return record.read_version()
+    return selected
 
 
 def _read_go_settings(go: str) -> dict[str, str]:

@@ -34,6 +34,8 @@ class CachedOutput(Struct, frozen=True):
     directories: tuple[str, ...]
     replay: str = ""
     """A shell command that repeats the command's other effects after the directories are copied."""
+    variables: tuple[str, ...] = ()
+    """The only variables of the application that determine the directories' contents."""
 
 
 class BuildCommand(Struct, frozen=True):

@@ -72,7 +72,8 @@ def save_build(state: StoreState, request: SaveBuildRequest, user: User | None) 
     ops.append(build_update_op(resource) if known else create(resource))
     size = len(spec.payload)
     for other in (state.resources[each] for each in others):
-        if (size := size + len(other.spec.payload)) > BYTES_PER_STACK_MAX:
+        size += len(other.spec.payload)
+        if size > BYTES_PER_STACK_MAX:
             ops.append(build_remove_op(other))
     return RequestResult(ops=tuple(ops), obj=resource)
 

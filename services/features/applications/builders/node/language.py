@@ -25,6 +25,7 @@ from swarmbus.features.applications.builders.node.distributions import (
     read_npm_version,
 )
 from swarmbus.features.applications.builders.node.fixed_port import with_port_redirection
+from swarmbus.features.applications.builders.node.install_variables import select_install_variables
 from swarmbus.features.applications.builders.node.installation_sources import (
     MIRROR_HINT,
     ensure_host_node,
@@ -569,11 +570,13 @@ def _describe_install(request: BuildRequest, project: _Project, manager: Package
     ):
         return None
     files = (*request.files, *request.build_only_files)
-    inputs = (name for name in files if _INSTALL_INPUTS.fullmatch(name) and (request.directory / name).is_file())
+    inputs = [name for name in files if _INSTALL_INPUTS.fullmatch(name) and (request.directory / name).is_file()]
+    lock, *settings = (read_optional_text(request.directory / name) for name in (manager.lock, *inputs))
     return CachedOutput(
         (manager.lock, *inputs),
         tuple(posixpath.join(path, "node_modules") for path in ("", *project.members)),
         " && ".join(f"{manager.name} run {name}" for name in replayed),
+        select_install_variables(request.env, lock, " ".join((*settings, _read_registry_settings(request)))),
     )
 
 
