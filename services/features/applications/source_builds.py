@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -12,11 +13,17 @@ from swarmbus.features.applications.builders.architectures import (
     check_node_releases,
     list_command_executables,
 )
+from swarmbus.features.applications.builders.build_step import select_credentials
 from swarmbus.features.applications.builders.image_build import build_app_image
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
-from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables, start_source_job
+from swarmbus.features.applications.cluster_builds.source_jobs import (
+    open_request,
+    select_pins,
+    select_variables,
+    start_source_job,
+)
 from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
 from swarmbus.features.releases.interface.planning import (
@@ -26,7 +33,9 @@ from swarmbus.features.releases.interface.planning import (
     SourceBuild,
     SourceBuildsPart,
     choose_image_tag,
+    fetch_pins,
 )
+from swarmbus.features.releases.interface.values import BuildLog
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.build import ImageBuildOptions
 
@@ -63,12 +72,21 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
 @asynccontextmanager
 async def _package_directory(context: Context, source: SourceBuild) -> AsyncIterator[PackagedApp]:
     assert source.build.folder is not None, "the caller selects the builds of native processes"
-    report = context.output.print_to_stderr
+    log = source.log or BuildLog()
+    for variables in (os.environ, (await select_variables(context, source, on_cluster=True))[0]):
+        log.secrets += select_credentials(variables).values()
+
+    def report(text: str) -> None:
+        log.add(text)
+        context.output.print_to_stderr(text)
 
     async def report_masked(*, on_cluster: bool) -> None:
         if masked := (await select_variables(context, source, on_cluster=on_cluster))[1]:
             names = ", ".join(masked[: source_files.REPORTED_MAX])
             report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
+        used = await select_pins(context, source, on_cluster=True) if on_cluster else request.pins
+        if used != await fetch_pins(context, source.owners, needs_trust=False):
+            report("note: this build doesn't reuse the versions that an operator or a confined build selected")
 
     async def build_locally() -> tuple[ImageArchive | NodeImage, BuildResult]:
         await report_masked(on_cluster=False)
@@ -95,6 +113,7 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
         check_node_releases(nodes, source.owners, has_new_runtime=result.has_new_runtime)
         await asyncio.to_thread(check_command_executables, request.directory, result.executables, nodes, source.owners)
         version = await asyncio.to_thread(compute_version_name, source.build.folder, context.clock)
+        log.add("\n".join((*result.summaries, *(f"warning: {each}" for each in result.warnings), f"built {version}")))
         yield PackagedApp(
             image,
             choose_image_tag(version, result.image_id.removeprefix("sha256:")[:12], source.existing),

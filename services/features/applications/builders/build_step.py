@@ -133,6 +133,10 @@ def select_host_variables() -> dict[str, str]:
     return {"PATH": os.defpath} | {name: os.environ[name] for name in HOST_VARIABLES if name in os.environ}
 
 
+def select_credentials(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: x for name, x in env.items() if CREDENTIAL_NAME.search(name) and len(x) >= _SECRET_BYTES_MIN}
+
+
 def find_file_with_text(directory: Path, names: Iterable[str], text: str) -> str:
     """Return the first of these files that contains a text, or an empty string. Packages and large files are skipped."""
     for name in (name for name in names if "node_modules/" not in name):
@@ -195,9 +199,8 @@ def _defer_inlined_variables(request: BuildRequest, directory: Path) -> None:
 
 def _check_for_host_credentials(toolchains: Sequence[Toolchain], directory: Path) -> None:
     """Raise FailedPrecondition if a build's output contains a credential from the deployer's variables."""
-    for name, value in (item for each in toolchains for item in each.host_env.items()):
-        is_credential = CREDENTIAL_NAME.search(name) and len(value) >= _SECRET_BYTES_MIN
-        if is_credential and (found := find_file_with_text(directory, list_built_files(directory), value)):
+    for name, value in (item for each in toolchains for item in select_credentials(each.host_env).items()):
+        if found := find_file_with_text(directory, list_built_files(directory), value):
             error = FailedPrecondition(f"the build wrote the value of your variable {name} to {found}")
             error.add_note(f"don't copy the whole environment to the output, or unset {name} if no package needs it")
             raise error

@@ -31,6 +31,7 @@ from swarmbus.features.applications.cluster_builds.jobs import (
     encode_line,
 )
 from swarmbus.features.applications.cluster_builds.source_archive import extract_source
+from swarmbus.features.applications.cluster_builds.task_cache import limit_task_cache
 from swarmbus.features.applications.core.build_hints import hints_for_app, retrying_with
 from swarmbus.features.releases.interface.values import mask_secrets
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
@@ -162,6 +163,7 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
     # These variables aren't in the cache key, because the limit differs for each build.
     heap = {"NODE_OPTIONS": f"--max-old-space-size={int(job.memory_bytes * _HEAP_SHARE) >> 20}"}
     task = Toolchain(summary="", host_env=heap | channel.secrets, cache_key=" ".join(sorted(channel.secrets)))
-    image, result = build_app_image(request, job.executables, [task])
+    with limit_task_cache(request.cache, Path.home()):
+        image, result = build_app_image(request, job.executables, [task])
     offer_image(image.image_id, resources.enter_context(resources.enter_context(image).open_archive()))
     channel.send(replace(result, warnings=tuple(map(channel.mask, result.warnings))))

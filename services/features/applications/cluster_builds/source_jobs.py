@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from textwrap import indent
 from threading import Event
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from swarmbus.features.applications.cluster_builds.client import RunningJob, sta
 from swarmbus.features.applications.cluster_builds.jobs import SourceJob
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.core.build_hints import format_retry_command
-from swarmbus.features.releases.interface.planning import SourceBuild
+from swarmbus.features.releases.interface.planning import SourceBuild, fetch_pins
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.operations.context import Context
 
@@ -37,6 +38,12 @@ async def select_variables(
     return env, sorted(name for name, value in stored.environment.items() if allowed.get(name) != value)
 
 
+async def select_pins(context: Context, source: SourceBuild, *, on_cluster: bool) -> dict[str, str]:
+    """Return the versions to reuse. Another version of a package runs other code, so the rule for variables applies."""
+    is_harmless = (on_cluster and source.is_confined) or await context.is_operator()
+    return await fetch_pins(context, source.owners, needs_trust=not is_harmless)
+
+
 @asynccontextmanager
 async def open_request(
     context: Context, source: SourceBuild, report: Callable[[str], None]
@@ -48,11 +55,16 @@ async def open_request(
     def report_from_thread(message: str) -> None:
         loop.call_soon_threadsafe(report, message)
 
+    def log_from_thread(lines: str) -> None:
+        if source.log is not None:
+            loop.call_soon_threadsafe(source.log.add, indent(lines, "    "))
+
     try:
         request = await asyncio.to_thread(
             create_build_request, source.build, env, source.owners, nodes, context.clock, report_from_thread, canceled
         )
-        yield replace(request, no_cache=source.options.no_cache)
+        pins = await select_pins(context, source, on_cluster=False)
+        yield replace(request, pins=pins, log=log_from_thread, no_cache=source.options.no_cache)
     finally:
         canceled.set()
 
@@ -87,7 +99,7 @@ async def start_source_job(
         start_commands=tuple(request.start_commands),
         updates_runtimes=request.updates_runtimes,
         no_cache=request.no_cache,
-        pins=dict(request.pins),
+        pins=await select_pins(context, source, on_cluster=True),
         nodes=dict(target.nodes),
         services=target.services,
         glibc=dict(target.glibc),

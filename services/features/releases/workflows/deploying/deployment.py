@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.core.port_changes import find_dropped_controls
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
@@ -40,6 +41,7 @@ from swarmbus.features.releases.workflows.planning.build import (
     Programs,
     build_and_push,
     check_may_upload,
+    pack_builds,
     package_apps,
     specs_for_plan,
     warn_about_files,
@@ -58,6 +60,7 @@ from swarmbus.features.releases.workflows.rollout.backup_steps import apply_back
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
+from swarmbus.features.releases.workflows.stack.build_history import collect_build_logs, save_builds
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
@@ -167,9 +170,12 @@ class Deployment:
         await self.check_is_current(file.name)
         earlier = await list_stack_services(context, file.name, with_retained=True)  # Databases are retained.
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
-        async with package_apps(
-            context, file, existing.values(), planner.snapshot.variables, self.options, scope
-        ) as programs:
+        async with (
+            collect_build_logs(context, file.name) as logs,
+            package_apps(
+                context, file, existing.values(), planner.snapshot.variables, self.options, scope, logs=logs
+            ) as programs,
+        ):
             # Plan before uploading, so that a rejected deployment uploads nothing.
             plan = await planner.build_plan(
                 replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
@@ -219,7 +225,7 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        is_applied = await self._start(release, find_release_job(file))
+        is_applied = await self._start(release, find_release_job(file), pack_builds(file, programs, logs))
         if app is not None or list_stopped_processes(release):
             await self._report_task_data(file.name)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
@@ -282,7 +288,7 @@ class Deployment:
             with suppress(SwarmError):
                 await part.report_after_release(self.context, stack)
 
-    async def _start(self, plan: ReleasePlan, release_job: str) -> bool:
+    async def _start(self, plan: ReleasePlan, release_job: str, builds: Sequence[BuildRecord] = ()) -> bool:
         context, plan = self.context, await self._with_check_path(self._with_options(plan, release_job))
         plan = replace(plan, public_hosts=await find_public_hosts(context, plan.specs.values()))
         context.output.on_interrupt = (
@@ -299,6 +305,7 @@ class Deployment:
         if started is None:
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
+            await save_builds(context, plan.stack, builds, is_update=self.options.updates_runtimes)
             await self._follow(started, plan)
         context.output.on_interrupt = ""
         for name in self.status.awaiting_promotion:

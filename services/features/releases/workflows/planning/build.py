@@ -17,7 +17,10 @@ from typing import IO, ClassVar, NamedTuple, Protocol, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
+from swarmbus.features.releases.build_records import BuildRecord, pack_build
+from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.stack.build_history import BuildLogs
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
@@ -83,6 +86,7 @@ class SourceBuild(NamedTuple):
     options: DeployOptions
     existing: Collection[ServiceSpec] = ()
     scope: HintScope | None = None
+    log: BuildLog | None = None
 
     @property
     def stack(self) -> str:
@@ -166,6 +170,7 @@ async def package_apps(
     scope: HintScope | None = None,
     *,
     is_dry_run: bool = False,
+    logs: BuildLogs | None = None,
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs.
 
@@ -181,8 +186,9 @@ async def package_apps(
                     await (earlier.release() if is_dry_run else earlier.store())
                 owners = [spec for spec in file.services if file.builds.get(spec.annotations.name) == build]
                 (part,) = load_parts(SourceBuildsPart)
-                source = SourceBuild(build, owners, variables, options, existing, scope)
-                found[build] = await stack.enter_async_context(part.package_directory(context, source))
+                with BuildLog() if logs is None else logs[build] as log:
+                    source = SourceBuild(build, owners, variables, options, existing, scope, log)
+                    found[build] = await stack.enter_async_context(part.package_directory(context, source))
         yield found
 
 
@@ -226,6 +232,18 @@ async def build_and_push(
         return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
     return tuple(map(with_pushed_image, specs))
+
+
+def pack_builds(file: StackFile, programs: Programs, logs: BuildLogs) -> list[BuildRecord]:
+    """Return a record for each image that has a log. The file's services must have the uploaded images."""
+    images = {file.builds.get(each.annotations.name): each.task.container.image for each in file.services}
+    return [
+        pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted)
+        if (app := programs.get(build))
+        else pack_build(digest, log.text, {})
+        for build, log in logs.items()
+        if log.text and (digest := image_names.split_image(images[build])[2])
+    ]
 
 
 async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple[str, RegistryImage]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from swarmbus.features.releases.build_records import BuildRecord, pack_build
@@ -16,6 +16,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.stack.build import ImageBuildOptions
 
 SAVE_TIMEOUT_S: Final = 15.0
@@ -48,27 +49,18 @@ async def save_builds(context: Context, stack: str, records: Iterable[BuildRecor
                 )
 
 
-async def fetch_pins(
-    context: Context, owners: Sequence[ServiceSpec], existing: Collection[ServiceSpec], *, needs_trust: bool
-) -> dict[str, str]:
+async def fetch_pins(context: Context, owners: Sequence[ServiceSpec], *, needs_trust: bool) -> dict[str, str]:
     """Return the versions in the image that these services run, or else in their last release that has a record.
 
-    ``needs_trust`` omits those that an operator could choose: another version of a package runs other install scripts.
+    ``needs_trust`` skips the records that an operator could influence.
     """
     stack, names = owners[0].annotations.labels.get(STACK_LABEL, ""), {each.annotations.name for each in owners}
-    images = [each.task.container.image for each in existing if each.annotations.name in names]
-    try:
+    images = [x.spec.task.container.image for x in await list_stack_services(context, stack) if x.name in names]
+    with suppress(Unimplemented):
         good = [each for each in await context.client.releases.list(stack) if each.state is ReleaseState.SUCCEEDED]
         images += (image for each in reversed(good) for name, image in each.images.items() if name in names)
-        is_withheld = False
         for digest in filter(None, dict.fromkeys(split_image(each)[2] for each in images)):
             records = await context.client.releases.list_builds(stack, [digest])
             if usable := [each for each in records if each.is_trusted or not needs_trust]:
                 return max(usable, key=lambda each: each.after_release).unpack_pins()
-            if not is_withheld and (is_withheld := any(each.unpack_pins() for each in records)):
-                context.output.print_to_stderr(
-                    "note: this build doesn't reuse the versions that an operator or a confined build selected"
-                )
-    except Unimplemented:
-        pass
     return {}
