@@ -167,3 +167,7 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
         image, result = build_app_image(request, job.executables, [task])
     offer_image(image.image_id, resources.enter_context(resources.enter_context(image).open_archive()))
     channel.send(replace(result, warnings=tuple(map(channel.mask, result.warnings))))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

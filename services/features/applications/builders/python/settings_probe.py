@@ -24,7 +24,7 @@ def open_settings_probe(request: BuildRequest, arguments: Sequence[str]) -> Iter
     if script is None or (toolchain := prepare_python(request)) is None or not toolchain.build_path:
         yield lambda _: None
         return
-    argv = (toolchain.build_path[0] / "python", *arguments)
+    argv = (str(toolchain.build_path[0] / "python"), *arguments)
     with TemporaryDirectory(prefix="swarmbus-settings-", ignore_cleanup_errors=True) as home:
         copy = Path(home, "app").resolve()
         copy_files(request.directory, request.files, copy)
