@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from swarmbus import BlockingClient, Client
 from swarmbus.client.credential import Credential, save_credential
 from swarmbus.features.alerts import messages as alerts
+from swarmbus.features.applications.cluster_builds import messages as builds
 from swarmbus.features.recovery import messages as recovery
 from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.build_records import BuildRecord
@@ -435,6 +436,9 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     releases.SAVE_BUILD.name: lambda _: [releases.SaveBuildRequest(stack="prod", record=BuildRecord())],
     releases.LIST_BUILDS.name: lambda _: [releases.ListBuildsRequest(stack="prod", digests=("",))],
     releases.REPORT_REJECTION.name: lambda _: [releases.ReportRejectionRequest(stack="prod")],
+    builds.START_BUILD.name: lambda _: [builds.StartBuildRequest(ticket="t", needs=builds.BuildNeeds(stack="prod"))],
+    builds.FINISH_BUILD.name: lambda _: [builds.FinishBuildRequest(ticket="t")],
+    builds.STORE_BUILD_IMAGE.name: lambda _: [builds.StoreImageRequest(ticket="t", image_id=f"sha256:{'0' * 64}")],
     operations.LIST_OPERATIONS.name: lambda _: [operations.ListOperationsRequest()],
     operations.START_OPERATION.name: lambda _: [operations.StartOperationRequest(kind="volume.test-restore")],
     operations.FOLLOW_OPERATION.name: lambda _: [operations.FollowOperationRequest(ref="prod")],

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.control import ControlApi
@@ -171,7 +172,7 @@ class Manager:
 
     async def feed(self, request: ProxiedApiRequest) -> AsyncIterator[bytes]:
         """Authorize an exec session without opening it. The session gets the ID of its task."""
-        allowed = self._requests.permissions(_build_context(request)).authorize_exec(decode(OpenExec, request.body))
+        allowed = authorize_exec_session(self.state, request.meta.caller.addr, decode(OpenExec, request.body))
         yield encode(ExecOutput(conversation_id=allowed.task_id))
 
 

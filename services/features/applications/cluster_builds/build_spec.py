@@ -81,6 +81,6 @@ def create_build_spec(
     labels = {STACK_LABEL: needs.stack, ONE_OFF_LABEL: name, BUILD_LABEL: msgspec.json.encode(claim).decode()}
     # A service without the expiry label would make a preview environment permanent.
     own = (each.spec.annotations.labels for each in view.services.values() if get_stack_name(each) == needs.stack)
-    labels |= {EXPIRY_LABEL: each[EXPIRY_LABEL] for each in own if EXPIRY_LABEL in each}
+    labels |= {key: value for each in own for key, value in each.items() if key == EXPIRY_LABEL}
     annotations = specs.Annotations(name=name, labels=labels)
     return specs.ServiceSpec(annotations=annotations, task=task, mode=specs.ReplicatedJob())

@@ -47,8 +47,9 @@ def choose_node(candidates: Sequence[Candidate], needs: BuildNeeds) -> Assignmen
     for accepts, reason in _list_requirements(needs):
         if not (candidates := [each for each in candidates if accepts(each.node)]):
             return BuildStatus(unsupported=reason)
-    if not (ready := [each for each in candidates if each.node.status.state is NodeState.READY]):
-        return BuildStatus(unsupported=f"node {candidates[0].node.name} is not ready", is_temporary=True)
+    if not (ready := [each for each in candidates if each.node.status.state is not NodeState.DOWN]):
+        return BuildStatus(unsupported=f"node {candidates[0].node.name} is down", is_temporary=True)
+    ready = [x if x.node.status.state is NodeState.READY else x._replace(available_bytes=None) for x in ready]
     wanted = needs.memory or MEMORY_MIN
     possible = [each for each in ready if each.is_busy or each.available_bytes is None or each.safe_bytes >= wanted]
     if not possible:

@@ -116,6 +116,9 @@ async def _wait_for_task(context: Context, request: messages.StartBuildRequest) 
             status = await call_method(context.client, messages.START_BUILD, request)
         except Unimplemented:
             status = BuildStatus(unsupported="a manager runs an earlier version")
+        except FailedPrecondition as error:  # For example, the stack's quota has no capacity for the task.
+            error.add_note(_LOCAL_HINT)
+            raise
         if status.unsupported:
             details = Details(retry_ms=RETRY_MS if status.is_temporary else 0)
             raise _with_hint(NoBuildNode(f"no node can build: {status.unsupported}", details), _LOCAL_HINT)

@@ -1,0 +1,191 @@
+"""Tests who can start and use a cluster build, through the gateway's and the leader's real handlers."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
+from swarmbus.features.applications.cluster_builds import messages, task_status
+from swarmbus.features.applications.cluster_builds.build_spec import list_builds
+from swarmbus.features.applications.cluster_builds.coordinator import BuildCoordinator
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.messages import control
+from swarmbus.kit.messages.exec import Attach, ForwardPort, OpenExec, ReadFiles, RunCommand, WriteFiles
+from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
+from swarmbus.kit.model.objects import Object, Secret, Service
+from swarmbus.kit.model.objects_part import list_system_secret_types
+from swarmbus.kit.model.quotas import Quota, QuotaLimits
+from swarmbus.kit.model.restored_services import belongs_to_command
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import SecretSpec
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION
+from tests.support.components.user_requests import (
+    CLUSTER,
+    OPERATOR,
+    SITE_OPERATOR,
+    Manager,
+    annotate,
+    build_account,
+    build_state,
+    list_objects,
+)
+from tests.support.inputs.build_nodes import create_build_node
+from tests.support.running import run_async
+
+ADMIN = replace(OPERATOR, name="ada", role=UserRole.ADMIN, public_key=b"a" * 32)
+VIEWER = replace(OPERATOR, name="vera", role=UserRole.VIEWER, public_key=b"v" * 32)
+PASSWORD_SECRET = next(each.name for each in list_system_secret_types() if each.name)
+PROGRAM = RunCommand(argv=messages.PROGRAM_COMMAND, input=True)
+HOST = HostUsage(cpus=1, busy_millicpus=0, memory_bytes=2 << 30, used_memory_bytes=0, available_memory_bytes=1 << 30)
+
+
+class Builds(Manager):
+    def __init__(self, *objects: Object) -> None:
+        accounts = map(build_account, (ADMIN, OPERATOR, SITE_OPERATOR, VIEWER))
+        super().__init__(build_state(create_build_node("n1"), *accounts, *objects))
+        self.host, self.leader = HOST, self._requests.leader
+        self.leader.list_node_usage = lambda: (NodeUsage(node_id="n1", host=self.host),)
+        BuildCoordinator(SimpleNamespace(requests=self._requests, settings=SimpleNamespace(control_socket="")))
+
+    def request(self, user: User, method: Any, message: Any) -> Any:
+        return run_async(self.send(user, method, message))
+
+    def start(self, user: User, stack: str = "site", **needs: Any) -> messages.BuildStatus:
+        request = messages.StartBuildRequest(ticket="t", needs=messages.BuildNeeds(stack=stack, **needs))
+        return self.request(user, messages.START_BUILD, request)
+
+    def finish(self, user: User) -> None:
+        self.request(user, messages.FINISH_BUILD, messages.FinishBuildRequest(ticket="t"))
+
+    @property
+    def service(self) -> Service:
+        (service,) = self.state.services.values()
+        return service
+
+    def can_exec(self, user: User, act: Any) -> bool:
+        state = build_state(*list_objects(self.state), build_account(user))
+        try:
+            authorize_exec_session(state, f"uid:{user.name}", OpenExec(task_id=self.service.id, act=act))
+        except (PermissionDenied, NotFound):
+            return False
+        return True
+
+
+def start_build(user: User, **needs: Any) -> Builds:
+    builds = Builds()
+    assert builds.start(user, **needs).memory_bytes == 768 << 20
+    return builds
+
+
+def create_secret(name: str) -> Secret:
+    return Secret(id=name, spec=SecretSpec(annotations=annotate(name), data=b"x"))
+
+
+@pytest.mark.parametrize(
+    ("user", "needs"), [(VIEWER, {}), (SITE_OPERATOR, {"stack": "prod"}), (OPERATOR, {"is_trusted": True})]
+)
+def test_denied_build_stores_nothing(user: User, needs: dict[str, Any]) -> None:
+    builds = Builds()
+    with pytest.raises(PermissionDenied):
+        builds.start(user, **needs)
+    assert not builds.state.services
+    assert not builds.state.networks
+
+
+def test_build_caches_differ_by_stack_and_trust() -> None:
+    started = (start_build(ADMIN), start_build(ADMIN, is_trusted=True), start_build(ADMIN, stack="shop"))
+    assert len({each.service.spec.task.driver_options[BUILD_OPTION] for each in started}) == 3
+
+
+def test_build_accepts_longest_stack_name() -> None:
+    assert len(start_build(OPERATOR, stack="s" * 63).service.name) <= 63
+
+
+def test_build_holds_node_until_its_owner_finishes_and_memory_is_measured_again() -> None:
+    builds = start_build(SITE_OPERATOR)
+    assert builds.start(SITE_OPERATOR).node_name == "n1"
+    builds.finish(OPERATOR)
+    assert "busy" in builds.start(OPERATOR, "prod").waits_for
+    builds.finish(SITE_OPERATOR)
+    assert "available memory" in builds.start(OPERATOR, "prod").waits_for
+    builds.host = replace(HOST, available_memory_bytes=2 << 30)
+    assert builds.start(OPERATOR, "prod").memory_bytes == 1792 << 20
+
+
+def test_build_expires_and_is_not_restored() -> None:
+    state = start_build(OPERATOR).state
+    ((service, claim),) = list_builds(state)
+    assert not task_status.must_remove(state, service, claim, messages.DURATION_S_MAX - 5)
+    assert task_status.must_remove(state, service, claim, messages.DURATION_S_MAX + 5)
+    assert all(map(belongs_to_command, (service, *state.networks.values())))
+
+
+def test_build_is_unsupported_while_manager_is_outdated() -> None:
+    builds = Builds()
+    builds.leader.raft = SimpleNamespace(members=[SimpleNamespace(is_outdated=True)])
+    assert "earlier version" in builds.start(ADMIN).unsupported
+
+
+def test_build_counts_against_quota() -> None:
+    builds = Builds(replace(CLUSTER, quotas=(Quota(stack="site", limits=QuotaLimits(tasks=0)),)))
+    with pytest.raises(FailedPrecondition, match="quota exceeded"):
+        builds.start(SITE_OPERATOR)
+    assert builds.start(OPERATOR, "prod").node_name == "n1"
+
+
+def test_build_mounts_only_secrets_that_user_could_mount() -> None:
+    builds = Builds(*map(create_secret, ("site_token", "prod_token", PASSWORD_SECRET)))
+    for name in ("prod_token", "prod_missing"):
+        with pytest.raises(InvalidArgument, match="secret not found in stack site"):
+            builds.start(SITE_OPERATOR, secrets=(name,))
+    with pytest.raises(PermissionDenied):
+        builds.start(OPERATOR, secrets=(PASSWORD_SECRET,))
+    builds.start(SITE_OPERATOR, secrets=("token",))
+    (mounted,) = builds.service.spec.task.container.secrets
+    assert (mounted.secret_name, mounted.target.name) == ("site_token", "token")
+
+
+@pytest.mark.parametrize("owner", [ADMIN, OPERATOR, SITE_OPERATOR])
+def test_build_runs_only_fixed_commands_of_its_owner(owner: User) -> None:
+    builds = start_build(owner)
+    assert [each for each in (ADMIN, OPERATOR, SITE_OPERATOR, VIEWER) if builds.can_exec(each, PROGRAM)] == [owner]
+    changes = ({"argv": ("sh",)}, {"env": ("PYTHONPATH=/cache",)}, {"user": "0"}, {"dir": "/cache"}, {"terminal": True})
+    others = (Attach(), ReadFiles(path="/cache"), WriteFiles(path="/cache"), ForwardPort(port="1"))
+    assert not any(builds.can_exec(owner, act) for act in (*others, *(replace(PROGRAM, **each) for each in changes)))
+
+
+def test_build_is_closed_to_owner_who_lost_permissions() -> None:
+    assert not start_build(ADMIN, is_trusted=True).can_exec(replace(ADMIN, role=UserRole.OPERATOR), PROGRAM)
+    assert not start_build(OPERATOR).can_exec(replace(OPERATOR, stacks=("prod",)), PROGRAM)
+
+
+@pytest.mark.parametrize("user", [ADMIN, OPERATOR, SITE_OPERATOR])
+def test_build_cannot_be_copied_or_updated(user: User) -> None:
+    builds = start_build(user)
+    service, spec = builds.service, builds.service.spec
+    updates = (
+        replace(spec, task=replace(spec.task, force_update=1)),
+        replace(spec, mode=replace(spec.mode, max_concurrent=2, total_completions=2)),
+        replace(spec, annotations=annotate(service.name)),
+    )
+    for new in updates:
+        update = control.UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=new)
+        with pytest.raises(PermissionDenied):
+            builds.request(user, control.UPDATE_SERVICE, update)
+    copy = replace(spec, annotations=replace(spec.annotations, name="site_copy"))
+    with pytest.raises((PermissionDenied, InvalidArgument)):
+        builds.request(user, control.CREATE_SERVICE, control.CreateServiceRequest(spec=copy))
+    assert builds.service == service
+
+
+def test_operator_cannot_mount_build_cache_or_remove_trusted_build() -> None:
+    builds = start_build(ADMIN, is_trusted=True)
+    spec = replace(builds.service.spec, annotations=annotate("site_reader"))
+    with pytest.raises(PermissionDenied, match="driver options"):
+        builds.request(OPERATOR, control.CREATE_SERVICE, control.CreateServiceRequest(spec=spec))
+    with pytest.raises(PermissionDenied):
+        builds.request(OPERATOR, control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=builds.service.id))
