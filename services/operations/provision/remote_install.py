@@ -277,10 +277,15 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
 def create_virtualenv(staging: Path) -> None:
     # Without -I, Python imports from the working directory, which another user may control.
     subprocess.run([sys.executable, "-I", "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
+    write_missing_programs(staging, install_dir())
+
+
+def write_missing_programs(staging: Path, final: Path) -> None:
     for name, (module, entry_point) in PROGRAMS.items():
         program = staging / "bin" / name
-        program.write_text(f"#!{install_dir()}/bin/python3\nfrom {module} import {entry_point}\n\n{entry_point}()\n")
-        program.chmod(0o755)
+        if not program.exists():
+            program.write_text(f"#!{final}/bin/python3\nfrom {module} import {entry_point}\n\n{entry_point}()\n")
+            program.chmod(0o755)
 
 
 def find_startup_error(home: Path) -> str:

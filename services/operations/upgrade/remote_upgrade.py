@@ -38,14 +38,17 @@ from swarmbus.operations.provision.remote_install import (
     describe_platform,
     find_last_exit_reason,
     get_last_error_line,
+    get_link_dir,
     handle_stdin_request,
     has_systemd,
     install_sandbox_profile,
+    link_executables,
     run_and_get_error,
     run_and_get_output,
     run_command,
     run_package_command,
     stage_installation,
+    write_missing_programs,
 )
 from swarmbus.operations.provision.remote_python import COPY, find_python_to_copy
 from swarmbus.operations.upgrade.cgroup_repair import find_unit_cgroup, read_unit_state_dir, repair_unit
@@ -366,8 +369,11 @@ def roll_back(install_dir: Path, old: Path) -> None:
 def install_release(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
     """Replace the installed release and keep it as ``old``. Other packages, such as drivers, are preserved."""
     with stage_installation(install_dir, partial(shutil.copytree, install_dir, symlinks=True)) as (staging, _):
+        write_missing_programs(staging, install_dir)
         os.replace(str(install_dir), str(old))
         os.replace(str(staging), str(install_dir))
+    if (get_link_dir() / "swarmctl").resolve() == install_dir.resolve() / "bin" / "swarmctl":
+        link_executables(install_dir / "bin")
 
 
 def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
