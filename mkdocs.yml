@@ -41,6 +41,7 @@ nav:
           - guides/placement.md
           - guides/images.md
           - guides/databases.md
+          - guides/git.md
           - guides/ci-cd.md
           - guides/migrate-from-docker-swarm.md
       - Network:
