@@ -191,5 +191,5 @@ def test_build_cache_is_private_and_disposable(cluster: BuildCluster) -> None:
     wait_until((caches / "blog.confined").exists, "the cache is stored")
     cluster.node.swarmctl("service", "rm", "blog_web")
     wait_until(lambda: [each.name for each in caches.iterdir()] == ["shop.confined"], "the stack's caches are removed")
-    cluster.node.swarmctl("node", "prune")
+    cluster.node.swarmctl("node", "df", "--prune")
     assert not list(caches.iterdir())

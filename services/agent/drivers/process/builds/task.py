@@ -89,7 +89,7 @@ class BuildController(ProcessController):
     def _require_bundle(self) -> api.TaskBundle:
         bundle = super()._require_bundle()
         path = f"{SWARMBUS_BIN_DIR}:{os.environ.get('PATH') or DEFAULT_PATH}"
-        variables = {"PATH": path, "HOME": SCRATCH_DIR, "TMPDIR": f"{CACHE_DIR}/tmp"}
+        variables = {"PATH": path, "HOME": SCRATCH_DIR, "TMPDIR": os.path.join(CACHE_DIR, "tmp")}
         variables |= network.build_registry_env_vars(self._directory)
         container = replace(
             bundle.container,
