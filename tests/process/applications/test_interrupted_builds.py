@@ -76,7 +76,9 @@ def wait_for_cleanup(cluster: BuildCluster) -> None:
 
 @pytest.mark.parametrize("victim", ["dispatcher", "agent", "node", "service"])
 def test_interrupted_build_is_removed_and_retryable(cluster: BuildCluster, tmp_path: Path, victim: str) -> None:
-    with deploy(cluster, tmp_path / "shop", ENDLESS) as deployment:
+    # Killing the node also kills every process whose arguments name its directory.
+    (socket := tmp_path / "s").symlink_to(cluster.node.control_socket)
+    with deploy(cluster, tmp_path / "shop", ENDLESS, socket=os.path.join("..", socket.name)) as deployment:
         deployment.wait_for("step 42")
         wait_until(is_build_running, "the build command runs")
         if victim == "node":

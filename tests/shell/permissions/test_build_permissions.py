@@ -149,6 +149,13 @@ def test_build_mounts_only_secrets_that_user_could_mount() -> None:
     assert (mounted.secret_name, mounted.target.name) == ("site_token", "token")
 
 
+def test_trusted_build_rejects_secret_that_operator_can_change() -> None:
+    builds = Builds(create_secret("site_index"))
+    builds.start(SITE_OPERATOR, secrets=("index",))
+    with pytest.raises(InvalidArgument, match="operators can change"):
+        builds.start(ADMIN, is_trusted=True, secrets=("index",))
+
+
 @pytest.mark.parametrize("owner", [ADMIN, OPERATOR, SITE_OPERATOR])
 def test_build_runs_only_fixed_commands_of_its_owner(owner: User) -> None:
     builds = start_build(owner)

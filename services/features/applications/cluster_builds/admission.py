@@ -10,15 +10,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
-from swarmbus.dispatcher.core.permissions.protection import Protection
-from swarmbus.features.applications.cluster_builds.build_spec import read_claim
+from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes
+from swarmbus.features.applications.cluster_builds.build_spec import list_builds, read_claim
 from swarmbus.features.applications.cluster_builds.messages import EXPORT_COMMAND, PROGRAM_COMMAND, BuildNeeds
 from swarmbus.features.applications.objects import BUILD_LABEL
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import Act, Measure, RunCommand
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Service, SpecVersion, get_stack_name
+from swarmbus.kit.model.objects import Secret, Service, SpecVersion, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import build_not_found_problem, format_stacks
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
@@ -77,6 +77,8 @@ def resolve_secrets(state: StoreState, user: User | None, needs: BuildNeeds) -> 
         missing = InvalidArgument.of((build_not_found_problem("--build-secret", "secret", name, needs.stack),))
         if secret is None:
             raise missing
+        if needs.is_trusted:
+            _check_only_admins_write(state, secret)
         target = specs.FileTarget(name=name)
         references.append(specs.SecretReference(secret_id=secret.id, secret_name=secret.name, target=target))
         spec = specs.ServiceSpec(
@@ -88,6 +90,17 @@ def resolve_secrets(state: StoreState, user: User | None, needs: BuildNeeds) -> 
         except InvalidArgument:
             raise missing from None
     return tuple(references)
+
+
+def _check_only_admins_write(state: StoreState, secret: Secret) -> None:
+    """Reject a secret that operators can change. Its value can select the packages of an admin's application."""
+    if not any(not each or matches_any_stack(get_stack_name(secret), each) for each in list_operator_scopes(state)):
+        return
+    # A build also protects its secrets, but only while it runs.
+    if not Protection(state, {each.name for each, _ in list_builds(state)}).get_reason("secret", secret.name):
+        reason = "must not be a secret that operators can change, because only admins can change the application"
+        hint = "use a secret outside their stacks, or deploy with --build local and set the variable in your shell"
+        raise InvalidArgument.at("--build-secret", reason, secret.name, hint)
 
 
 def check_service_spec(spec: specs.ServiceSpec) -> None:
