@@ -229,3 +229,20 @@ def test_failed_release_is_rolled_back_from_its_issue(site: Site, browser: Brows
         page.get_by_role("button", name="Roll back", exact=True).click(timeout=LONG_MS)
         expect(page.locator("#panel-release-3")).to_contain_text("succeeded", timeout=LONG_MS)
         expect(page.locator("#roll-back-stack")).to_have_count(0)
+
+
+def test_build_logs_are_shown_as_text(site: Site, browser: Browser, tmp_path: Path) -> None:
+    (script := tmp_path / "build.sh").write_text(f"echo '<b>compiled</b>' {tmp_path.stat().st_mtime_ns}")
+    site.deploy(tmp_path, "built", IDLE + "    build: {context: ., x-command: sh build.sh}\n")
+    script.write_text("echo '<b>broken</b>'; exit 1")
+    site.node.swarmctl("stack", "deploy", f"--compose-file={tmp_path}/0.yaml", "built", check=False)
+    assert "<b>broken</b>" in site.node.swarmctl("logs", "--build", "built").stdout
+    assert "no build log for release 9" in site.node.swarmctl("logs", "--release=9", "built", check=False).stderr
+    assert {site.get(role, "/ui/releases/built/1/build")[0] for role in ("", "other")} <= {401, 403}
+    with site.open(browser, "viewer", "stack/built/releases") as page:
+        for title, text in {
+            "Build log and versions": "<b>compiled</b>",
+            "The last build failed": "<b>broken</b>",
+        }.items():
+            page.get_by_text(title).click()
+            expect(page.get_by_text(text)).to_be_visible()
