@@ -141,8 +141,8 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
 
     async def _remove_unused(self) -> bool:
         ops, has_unused = rules.remove_unused_records(self._state, self._requests.now())
-        ops = ops or stored_builds.remove_unused_builds(self._state)
-        return not await self._requests.commit(ops, "releases") or has_unused
+        has_more = not await self._requests.commit(ops, "releases") or has_unused
+        return not await self._requests.commit(stored_builds.remove_unused_builds(self._state), "releases") or has_more
 
     async def _select_active(self, running: Collection[ResourceId]) -> list[ResourceId]:
         """Return the active releases, after each new one has superseded the earlier ones."""

@@ -42,7 +42,7 @@ def test_thirty_commits_install_packages_once_within_cache_limit(
     with build_cluster(tmp_path) as cluster:
 
         def swarmctl(*args: str) -> str:
-            code, printed = main(["--socket", str(cluster.node.socket), *args]), capfd.readouterr()
+            code, printed = main(["--socket", cluster.node.control_socket, *args]), capfd.readouterr()
             assert code == 0, printed
             return printed.out
 

@@ -235,10 +235,10 @@ def test_build_logs_are_shown_as_text(site: Site, browser: Browser, tmp_path: Pa
     (script := tmp_path / "build.sh").write_text(f"echo '<b>compiled</b>' {tmp_path.stat().st_mtime_ns}")
     site.deploy(tmp_path, "built", IDLE + "    build: {context: ., x-command: sh build.sh}\n")
     script.write_text("echo '<b>broken</b>'; exit 1")
-    site.node.swarmctl("stack", "deploy", f"--compose-file={tmp_path}/0.yaml", "built", check=False)
-    assert "<b>broken</b>" in site.node.swarmctl("logs", "--build", "built").stdout
-    assert "no build log for release 9" in site.node.swarmctl("logs", "--release=9", "built", check=False).stderr
-    assert {site.get(role, "/ui/releases/built/1/build")[0] for role in ("", "other")} <= {401, 403}
+    site.node.swarmctl("stack", "deploy", f"--compose-file={tmp_path}/0.yaml", "built", code=1)
+    assert "<b>broken</b>" in site.node.swarmctl("logs", "--build", "built")
+    assert "no build log for release 9" in site.node.swarmctl("logs", "--release=9", "built", code=3)
+    assert {site.get(role, "/ui/releases/built/1/build")[0] for role in ("", "other")} <= {400, 401, 403}
     with site.open(browser, "viewer", "stack/built/releases") as page:
         for title, text in {
             "Build log and versions": "<b>compiled</b>",

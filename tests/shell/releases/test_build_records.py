@@ -49,7 +49,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         return Toolchain(summary="acme", pins=request.pins or {"Acme#0": f"acme={len(request.command)}"})
 
     async def upload(_: Context, packed: planning.PackagedApp, name: str) -> tuple[str, RegistryImage]:
-        return f"127.0.0.1:4245/{name}:{packed.tag}", RegistryImage(digest=packed.program.image_id)
+        return f"127.0.0.1:4250/{name}:{packed.tag}", RegistryImage(digest=packed.program.image_id)
 
     monkeypatch.setattr(packaging, "LANGUAGES", (prepare,))
     monkeypatch.setattr(planning, "_upload_app", upload)
@@ -137,10 +137,10 @@ def test_build_records_are_limited_to_users_of_stack(run: Any) -> None:
     async def test(blog: Blog) -> None:
         releases, record = blog.client.releases, pack_build("", "text", {})
         await releases.save_build("shop", record)
-        for user in ("ana", "viewer"):
-            with acting_as(user), pytest.raises(PermissionDenied):
+        for user, error in (("ana", InvalidArgument), ("viewer", PermissionDenied)):
+            with acting_as(user), pytest.raises(error):
                 await releases.save_build("shop", record)
-        with acting_as("ana"), pytest.raises(PermissionDenied):
+        with acting_as("ana"), pytest.raises(InvalidArgument, match="not in the stack"):
             await releases.read_build_log("shop")
         with acting_as("operator"), pytest.raises(PermissionDenied, match="admin"):
             await blog.client.resources.create(ResourceSpec(annotations=Annotations(name="a"), kind=BUILD_KIND))
