@@ -105,6 +105,7 @@ class DispatcherApp:
         Failure monitoring uses a timer signal, so it requires that no other app runs in the same process.
         """
         self._settings = settings
+        self.feature_memory: dict[type, object] = {}
         host_clock = runtime.clock
         self._volume_drivers = volume_drivers or VolumeDriverRegistry(settings.volume_drivers)
         self._clock = ClusterClock(runtime.clock)
@@ -282,6 +283,7 @@ class DispatcherApp:
             is_access_change_pending=term.routing.is_access_change_pending,
             rejections=term.planning.rejections.get_unexpired(now),
             disks=term.agents.disks,
+            feature_memory=self.feature_memory,
             image_copies=term.agents.images,
             traffic=term.intake.traffic,
             task_reports=term.intake.task_reports,

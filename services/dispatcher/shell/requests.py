@@ -108,6 +108,9 @@ _EXPLAINING_SAFE_MODE = frozenset({diagnosis.WHY.name, issues.LIST_ISSUES.name})
 class LeaderStateProvider(Protocol):
     """The leadership state that request handlers need."""
 
+    feature_memory: dict[type, object]
+    """See ``IssueContext.feature_memory``."""
+
     @property
     def raft(self) -> RaftStatus | None:
         """The latest Raft status."""

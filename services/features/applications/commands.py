@@ -21,6 +21,7 @@ PART = CommandsPart(
         ),
         _define_group("env", "manage an application's environment variables", section="applications", after="app"),
         _define_group("run", "run a one-off command for an application", section="applications", after="env"),
+        _define_group("git", "deploy each new commit of a Git branch", section="applications", after="run"),
     ),
     extensions={name: f"{__package__}.cli.{name}" for name in ("logs", "stats", "history")}
     | dict.fromkeys(("node drain", "node update"), f"{__package__}.cli.drain"),

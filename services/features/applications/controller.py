@@ -6,12 +6,14 @@ import asyncio
 
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
 from swarmbus.features.applications.cluster_builds.coordinator import BuildCoordinator
+from swarmbus.features.applications.git.follow.controller import FollowController
 
 
 class _ApplicationsController(Controller):
     def __init__(self, dependencies: ControllerDependencies) -> None:
         self._controllers: list[Controller] = [
             BuildCoordinator(dependencies),
+            FollowController(dependencies),
         ]
 
     async def run_as_leader(self) -> None:

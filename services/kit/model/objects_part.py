@@ -53,6 +53,8 @@ class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
     """The commands that those tasks run, without arguments. An agent doesn't warn that they can read a manager's keys."""
     temporary_labels: tuple[str, ...] = ()
     """Labels that only admins can set, on other services and networks that exist for only one operation."""
+    leader_labels: tuple[str, ...] = ()
+    """Further temporary labels, on the leader's own services and networks, which operators can't even scale or join."""
     sensitive_labels: tuple[str, ...] = ()
     """Labels whose values are hidden from viewers."""
     system_secrets: tuple[SystemSecretType, ...] = ()
@@ -117,13 +119,19 @@ def list_sensitive_labels() -> frozenset[str]:
     return frozenset(label for part in load_parts(ObjectsPart) for label in part.sensitive_labels)
 
 
+def has_leader_label(annotations: Annotations) -> bool:
+    return any(label in annotations.labels for part in load_parts(ObjectsPart) for label in part.leader_labels)
+
+
 def has_temporary_label(labels: Mapping[str, str]) -> bool:
     return not _list_temporary_labels().isdisjoint(labels)
 
 
 @cache
 def _list_temporary_labels() -> frozenset[str]:
-    return frozenset(label for part in load_parts(ObjectsPart) for label in part.temporary_labels)
+    return frozenset(
+        label for part in load_parts(ObjectsPart) for label in (*part.temporary_labels, *part.leader_labels)
+    )
 
 
 @cache

@@ -27,6 +27,7 @@ from swarmbus import BlockingClient, Client
 from swarmbus.client.credential import Credential, save_credential
 from swarmbus.features.alerts import messages as alerts
 from swarmbus.features.applications.cluster_builds import messages as builds
+from swarmbus.features.applications.core import follow_messages as follows
 from swarmbus.features.recovery import messages as recovery
 from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.build_records import BuildRecord
@@ -436,6 +437,9 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     releases.SAVE_BUILD.name: lambda _: [releases.SaveBuildRequest(stack="prod", record=BuildRecord())],
     releases.LIST_BUILDS.name: lambda _: [releases.ListBuildsRequest(stack="prod", digests=("",))],
     releases.REPORT_REJECTION.name: lambda _: [releases.ReportRejectionRequest(stack="prod")],
+    follows.LIST_FOLLOWS.name: lambda _: [follows.ListFollowsRequest()],
+    follows.RETRY_BRANCH.name: lambda _: [follows.RetryFollowRequest(stack="prod")],
+    follows.REPORT_FOLLOWER.name: lambda _: [follows.FollowerReport(stack="prod", task_id="task")],
     builds.START_BUILD.name: lambda _: [builds.StartBuildRequest(ticket="t", needs=builds.BuildNeeds(stack="prod"))],
     builds.FINISH_BUILD.name: lambda _: [builds.FinishBuildRequest(ticket="t")],
     builds.STORE_BUILD_IMAGE.name: lambda _: [builds.StoreImageRequest(ticket="t", image_id=f"sha256:{'0' * 64}")],

@@ -66,9 +66,15 @@ class IssueContext:
     canaries: CanaryLoop | None = None
     """The state of canary releases. Only the leader has it."""
     raft: RaftStatus | None = None
+    feature_memory: Mapping[type, object] = field(default_factory=dict)
+    """The values that features retain in the leader's memory, by their type."""
     _computed: dict[object, Any] = field(default_factory=dict, init=False)
     outages: dict[ServiceId, Issue | None] = field(default_factory=dict, init=False)
     """Caches the issue of each service that was suspected of causing another service's errors."""
+
+    def get_memory(self, kind: type[ResultT]) -> ResultT:
+        found = self.feature_memory.get(kind)
+        return found if isinstance(found, kind) else kind()
 
     def compute_once(self, compute: Callable[[IssueContext], ResultT]) -> ResultT:
         """Return the cached result of a function. Features use this instead of a cached property."""

@@ -48,6 +48,10 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """Like ``find_service_issues``, but always called, so that it can state the effects of missing tasks."""
     describe_service: Callable[[IssueContext, Service], Iterable[str]] = lambda context, service: ()
     """Returns the notes that ``why`` shows for a service, with or without issues."""
+    describe_stack: Callable[[IssueContext, str], Iterable[str]] = lambda context, stack: ()
+    """Returns the notes that ``why`` shows for a stack."""
+    has_stack: Callable[[StoreView, str], bool] = lambda view, stack: False
+    """Returns whether ``why`` can explain a stack that has no services yet."""
     list_report_remedies: Callable[[StoreView, Service], Iterable[Remedy]] = lambda view, service: ()
     """Returns the remedies that a service's tasks are known to report, built from stored objects alone."""
     suggest_database: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY

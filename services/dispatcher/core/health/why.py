@@ -68,7 +68,8 @@ def find_stack(view: StoreView, ref: str) -> str:
             if obj.id == ref or not obj.id.startswith(ref) or start_reply(view, obj).name.lower() == ref.lower():
                 return ""
     has_services = name in map(get_stack_name, view.services.values())
-    return name if has_services or get_stack_history().has_stack(view, name) else ""
+    is_expected = any(part.has_stack(view, name) for part in load_parts(HealthPart))
+    return name if has_services or is_expected or get_stack_history().has_stack(view, name) else ""
 
 
 def start_reply(view: StoreView, obj: Service | Task | Node) -> WhyReply:
@@ -97,6 +98,7 @@ def why_stack(context: IssueContext, stack: str) -> Iterator[WhyReply]:
         notes=(
             *get_stack_history().describe_progress(context.view, stack),
             *describe_active_operations(context, stack=stack),
+            *(note for part in load_parts(HealthPart) for note in part.describe_stack(context, stack)),
         ),
     )
 

@@ -54,7 +54,7 @@ from swarmbus.kit.model.objects import (
     Task,
     get_stack_name,
 )
-from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name
+from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name, has_leader_label
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.claims import Claims
@@ -294,7 +294,9 @@ class PermissionCheck:
             case Task():
                 self._check_task_in_scope(changed)
                 version = self._state.spec(changed.service_id, changed.spec_version)
-                if version is not None and classify_system_task(version.task) is not None:
+                if version and (
+                    classify_system_task(version.task) is not None or has_leader_label(version.annotations)
+                ):
                     yield f"service {version.annotations.name} is a system service"
                 # Without this check, an operator who can't restart a protected service could still take it down by
                 # removing its tasks.
@@ -321,7 +323,7 @@ class PermissionCheck:
 
     def _judge_service(self, name: str, old: Service | None, new: Service | None) -> Iterator[str]:
         protection = self._protection
-        if old is not None and classify_system_task(old.spec) is not None:
+        if old is not None and (classify_system_task(old.spec) is not None or has_leader_label(old.spec.annotations)):
             # Scaling a backup job stops its backups, and each restart can prune an older backup.
             yield f"service {old.name} is a system service"
         reason = protection.get_reason("service", name)
@@ -374,6 +376,10 @@ class PermissionCheck:
                 yield f"secret {name} controls the access to a service that only admins can change"
             elif reference.kind == "secret" and name.lower() in protection.exclusive_certificates:
                 yield f"secret {name} is the dashboard's certificate"
+            elif reference.kind == "network":
+                network = self._state.networks.get(NetworkId(name))
+                if network is not None and has_leader_label(network.spec.annotations):
+                    yield f"network {network.name} belongs to system services"
             elif reference.option == "forward-auth":
                 login = self._state.find_service_by_name(name)
                 if login is not None and protection.find_privilege(login):
@@ -416,6 +422,8 @@ class PermissionCheck:
             yield from _judge_secret(new, is_new=old is None)
         elif isinstance(new, Config):
             yield from self._judge_config(old if isinstance(old, Config) else None, new)
+        elif old is not None and has_leader_label(old.spec.annotations):
+            yield f"network {new.name} belongs to system services"
         elif new.spec.ingress:
             yield f"network {new.name} is the cluster's ingress network"
         elif not is_removed and not _is_plain_network(new.spec):

@@ -96,6 +96,13 @@ const inlineAction = (text, subject, run) =>
   button(`${text}…`, run, { class: "plain", "aria-label": `${text} ${subject}` });
 const line = (text, action) => el("div", { class: "app-line" }, el("span", {}, text), action);
 
+const followLines = ({ url, branch, commit, state, polled_at: polledAt, error }, now) =>
+  [
+    `${branch} of ${url}`,
+    `${commit.slice(0, COMMIT_LENGTH)} ${state}; last poll: ${polledAt ? formatRelativeTime(polledAt, now) : "not yet"}`,
+    ...(error ? [`Error: ${error}`] : []),
+  ].map((text) => line(text));
+
 function appFacts(app, now) {
   const { url, release, commit } = app;
   const domain = (host) => line(host, mayChange(app) && inlineAction("Remove", host, () => removeDomain(app, host)));
@@ -118,6 +125,7 @@ function appFacts(app, now) {
       release &&
         el("a", { href: history }, `${release.number}: ${release.state}, ${formatRelativeTime(release.started_at, now)}`),
     ],
+    ["Follows", app.follow && followLines(app.follow, now)],
     ["Domains", app.domains.map(domain)],
     ["Processes", app.processes.filter((each) => !each.is_job).map(size)],
     ["Databases", app.databases],

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from swarmbus.client.client import call_method
 from swarmbus.client.services import fetch_listed_statuses
+from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, FollowStatus, ListFollowsRequest
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes, list_processes_by_app
 from swarmbus.features.applications.workflows.source.app_source import format_origin
 from swarmbus.features.releases.interface.values import Release, find_code_release
-from swarmbus.kit.errors import Unimplemented
+from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
@@ -62,6 +64,8 @@ class AppInfo(Value, frozen=True, kw_only=True):
     operators: tuple[str, ...] | None
     """The operators of the application's stack, or None if the caller may not list users."""
     issues: tuple[str, ...]
+    follow: FollowStatus | None
+    """The branch whose commits are deployed automatically, if any."""
 
     @property
     def id(self) -> str:
@@ -85,7 +89,10 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     hosts = await find_public_hosts(context, (each.spec for each in services))
     admin_only = await fetch_admin_only(context, [each.spec for each in services])
     operators = await _fetch_operator_stacks(context)
-    found = []
+    found, follows = [], tuple[FollowStatus, ...]()
+    # An earlier gateway denies methods that it lacks.
+    with suppress(Unimplemented, PermissionDenied):
+        follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
     for app, own in apps.items():
         history: Sequence[Release] = ()
         with suppress(Unimplemented):
@@ -113,6 +120,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
             admin_only=next(reasons, ""),
             operators=None if operators is None else tuple(sorted(allowed)),
             issues=tuple(format_status_message(each.text) for each in issues if each.stack == app),
+            follow=next((each for each in follows if each.app == app), None),
         )
         found.append(info)
     return found

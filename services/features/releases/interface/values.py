@@ -14,7 +14,9 @@ from swarmbus.features.releases.records import (
     ReleaseState,
     ReleaseStep,
     SettingsReport,
+    decode_releases,
     find_current_release,
+    get_release_stack,
 )
 
 __all__ = [
@@ -30,10 +32,12 @@ __all__ = [
     "ReleaseState",
     "ReleaseStep",
     "SettingsReport",
+    "decode_releases",
     "find_code_release",
     "find_current_release",
     "format_commit",
     "get_deadline",
+    "get_release_stack",
     "list_checked_ports",
     "mask_secrets",
     "parse_check_path",

@@ -53,10 +53,10 @@ async def _show_app(context: Context, flags: argparse.Namespace) -> None:
     if last := app.release:
         by = format_actor(last.by, await context.fetch_node_names(), last.account, for_script=False)
         release = f"{last.number}, {last.state}: {last.source}, {format_timestamp(last.started_at)}, by {by}"
-    print_object_details(context, flags, app, lambda: _format_details(app, release))
+    print_object_details(context, flags, app, lambda: _format_details(app, release, context.clock.wall()))
 
 
-def _format_details(app: AppInfo, release: str) -> Iterator[str]:
+def _format_details(app: AppInfo, release: str, now: float) -> Iterator[str]:
     fields = (
         ("Name", app.name),
         ("Status", app.status),
@@ -64,6 +64,7 @@ def _format_details(app: AppInfo, release: str) -> Iterator[str]:
         ("Release", release),
         ("Commit", format_commit(app.commit, app.commit_message, is_dirty=app.is_dirty) or "unknown"),
         ("Source", app.origin),
+        *([("Follows", app.follow.describe(now))] if app.follow else []),
         ("Domains", ", ".join(app.domains)),
         ("Processes", _format_processes(app)),
         ("Jobs", ", ".join(each.name for each in app.processes if each.is_job)),
