@@ -19,6 +19,7 @@ from msgspec.structs import fields, replace
 
 from swarmbus.dispatcher.core.permissions.dropped_grants import DROPPED_GRANTS
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
+from swarmbus.features.applications.core.follow_messages import RETRY_BRANCH
 from swarmbus.features.releases.messages import REPORT_REJECTION, SAVE_BUILD, START_RELEASE
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import PermissionDenied
@@ -72,7 +73,7 @@ from tests.support.simulated.convergence import a_node
 
 VIEWER = replace(OPERATOR, name="vera", role=UserRole.VIEWER)
 PASSWORDS = b"ada:$2y$05$" + b"a" * 53
-RELEASE_WRITES = (START_RELEASE, SAVE_BUILD, REPORT_REJECTION)
+RELEASE_WRITES = (START_RELEASE, RETRY_BRANCH, SAVE_BUILD, REPORT_REJECTION)
 OPERATION_WRITES = (START_OPERATION, CANCEL_OPERATION)
 """An operation also runs as its user. ``test_stored_operations.py`` checks these methods."""
 SIGN_IN_WRITES = (sign_ins.CREATE_LINK, sign_ins.REDEEM_LINK, sign_ins.REVOKE_SESSIONS)

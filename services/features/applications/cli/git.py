@@ -119,10 +119,10 @@ async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
         options = vars(parser.read(["--raw", status.service])) | {"follow": flags.follow}
         return await service.show_service_logs(context, argparse.Namespace(**options))
     # The follower belongs to no stack, so a stack's users get only the stored output.
-    shown = ""
+    printed = ""
     while True:
-        if output != shown:
-            context.output.print_lines((shown := output).rstrip())
+        if output != printed:
+            context.output.print_lines((printed := output).rstrip())
             context.output.flush()
         if not flags.follow:
             context.output.print_to_stderr(status.describe(await fetch_cluster_time(context)))

@@ -97,7 +97,7 @@ def assign_work(follow: Follow, task_id: str) -> FollowerWork:
 def request_retry(follow: Follow) -> Follow:
     if follow.is_paused or follow.settings is None or follow.poll_error:
         reason = follow.poll_error or "its branch is not polled"
-        command = f"swarmctl git follow {follow.app} {follow.shown_settings.url}"
+        command = f"swarmctl git follow {follow.app} {follow.effective_settings.url}"
         raise FailedPrecondition(f"cannot deploy {follow.app}: {reason}; an admin can fix that with `{command}`")
     if follow.attempt.state is FollowState.DEPLOYING:
         return follow

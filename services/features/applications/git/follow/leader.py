@@ -122,10 +122,10 @@ class FollowLeader:
                 )
                 await requests.commit(self._build_writes(app, advanced), "git follow")
             await self._provision(app)
-        kept = {each.name for each in list_follows(state) if each.needs_follower}
-        for name in self._contacts.keys() - kept:
+        needed = {each.name for each in list_follows(state) if each.needs_follower}
+        for name in self._contacts.keys() - needed:
             del self._contacts[name]
-        for op in provisioning.plan_removals(state, kept):
+        for op in provisioning.plan_removals(state, needed):
             await requests.commit((op,), "git follow")
 
     async def _provision(self, app: str) -> None:

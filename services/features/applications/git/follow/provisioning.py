@@ -86,13 +86,13 @@ def get_user_id(name: str) -> ResourceId:
     return ResourceId(f"{FOLLOWER_LABEL}:{name}")
 
 
-def plan_removals(state: StoreState, kept: Collection[str]) -> list[Op]:
-    """Return the writes that remove the objects of every follower whose name isn't in ``kept``."""
+def plan_removals(state: StoreState, needed: Collection[str]) -> list[Op]:
+    """Return the writes that remove the objects of every follower whose name isn't in ``needed``."""
     owned: list[Service | Secret | Network] = [*state.services.values(), *state.secrets.values()]
-    owned += () if kept else state.networks.values()
-    ops = [build_remove_op(each) for each in owned if _is_owned(each) and each.name not in kept]
+    owned += () if needed else state.networks.values()
+    ops = [build_remove_op(each) for each in owned if _is_owned(each) and each.name not in needed]
     accounts = (each for each in state.resources.values() if each.id.startswith(get_user_id("")))
-    return ops + [build_remove_op(each) for each in accounts if each.id.partition(":")[2] not in kept]
+    return ops + [build_remove_op(each) for each in accounts if each.id.partition(":")[2] not in needed]
 
 
 def plan_follower(state: StoreState, follow: Follow, ids: IdSource, now: float, *, is_busy: bool) -> Sequence[Op]:
@@ -113,7 +113,7 @@ def plan_follower(state: StoreState, follow: Follow, ids: IdSource, now: float, 
     # The version makes an upgrade replace the task. An admin's other changes, such as a proxy variable, remain.
     container = replace(old.task.container, labels={**old.task.container.labels, FOLLOWER_LABEL: VERSION})
     task = replace(old.task, container=container, placement=_choose_placement(state, old.task.placement.constraints))
-    spec = replace(old, task=task, endpoint=_build_endpoint(state, follow.app, follow.shown_settings.webhook_host))
+    spec = replace(old, task=task, endpoint=_build_endpoint(state, follow.app, follow.effective_settings.webhook_host))
     if service is None:
         return create_service(state, CreateServiceRequest(spec=spec), ServiceId(ids.new("service")), now).ops
     if spec == old or (is_busy and task.placement == old.task.placement):

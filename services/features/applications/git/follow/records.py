@@ -58,7 +58,7 @@ class Follow(Value, frozen=True, kw_only=True):
     is_paused: bool = False
 
     @property
-    def shown_settings(self) -> FollowSettings:
+    def effective_settings(self) -> FollowSettings:
         found = self.settings or (self.proposal.settings if self.proposal else None)
         assert found is not None, "a record without any settings is removed"
         return found

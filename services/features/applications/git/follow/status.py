@@ -41,7 +41,7 @@ class Contacts(dict[str, Contact]):
 
 
 def build_status(follow: Follow, contacts: Contacts, now: float) -> FollowStatus:
-    settings, attempt, contact = follow.shown_settings, follow.attempt, contacts.get(follow.name) or Contact(now)
+    settings, attempt, contact = follow.effective_settings, follow.attempt, contacts.get(follow.name) or Contact(now)
     poll = contact.poll if contact.poll and contact.poll.settings_id == settings.id else None
     state, commit = attempt.state, attempt.commit
     if poll and poll.commit not in {"", commit} and state is not FollowState.DEPLOYING:
