@@ -133,8 +133,9 @@ def select_host_variables() -> dict[str, str]:
     return {"PATH": os.defpath} | {name: os.environ[name] for name in HOST_VARIABLES if name in os.environ}
 
 
-def select_credentials(env: Mapping[str, str]) -> dict[str, str]:
-    return {name: x for name, x in env.items() if CREDENTIAL_NAME.search(name) and len(x) >= _SECRET_BYTES_MIN}
+def select_credentials(env: Mapping[str, str], known: Sequence[str] = ()) -> dict[str, str]:
+    names = (*known, *filter(CREDENTIAL_NAME.search, env))
+    return {name: env[name] for name in names if len(env[name]) >= _SECRET_BYTES_MIN}
 
 
 def find_file_with_text(directory: Path, names: Iterable[str], text: str) -> str:
@@ -199,7 +200,9 @@ def _defer_inlined_variables(request: BuildRequest, directory: Path) -> None:
 
 def _check_for_host_credentials(toolchains: Sequence[Toolchain], directory: Path) -> None:
     """Raise FailedPrecondition if a build's output contains a credential from the deployer's variables."""
-    for name, value in (item for each in toolchains for item in select_credentials(each.host_env).items()):
+    for name, value in (
+        item for each in toolchains for item in select_credentials(each.host_env, each.secrets).items()
+    ):
         if found := find_file_with_text(directory, list_built_files(directory), value):
             error = FailedPrecondition(f"the build wrote the value of your variable {name} to {found}")
             error.add_note(f"don't copy the whole environment to the output, or unset {name} if no package needs it")
@@ -340,6 +343,8 @@ def _run_command(request: BuildRequest, command: BuildCommand, directory: Path, 
     error = UnsuitableHost(message, reason=reason) if lacks_compiler(output) else FailedPrecondition(message)
     for remedy in command.diagnose(output) if command.diagnose else ():
         error.add_note(remedy)
+    if "JavaScript heap out of memory" in output:
+        error.add_note("Node.js needs more memory; on the cluster, raise --build-memory, or deploy with --build local")
     if "ERR_OSSL_EVP_UNSUPPORTED" in output:
         error.add_note(_LEGACY_OPENSSL_HINT + format_env_hint("NODE_OPTIONS=--openssl-legacy-provider"))
     elif command.hint:

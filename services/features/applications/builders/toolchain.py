@@ -113,6 +113,8 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     """Default variables for build commands. They are part of the cache key."""
     host_env: Mapping[str, str] = field(default_factory=dict)
     """Variables for build commands that don't affect the output, such as the location of a download cache."""
+    secrets: tuple[str, ...] = ()
+    """The variables in ``host_env`` that are credentials, whatever their names suggest."""
     install_commands: tuple[BuildCommand, ...] = ()
     """Commands that run first."""
     build_commands: tuple[BuildCommand, ...] = ()

@@ -162,7 +162,8 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
         return
     # These variables aren't in the cache key, because the limit differs for each build.
     heap = {"NODE_OPTIONS": f"--max-old-space-size={int(job.memory_bytes * _HEAP_SHARE) >> 20}"}
-    task = Toolchain(summary="", host_env=heap | channel.secrets, cache_key=" ".join(sorted(channel.secrets)))
+    names = tuple(sorted(channel.secrets))
+    task = Toolchain(summary="", host_env=heap | channel.secrets, secrets=names, cache_key=" ".join(names))
     with limit_task_cache(request.cache, Path.home()):
         image, result = build_app_image(request, job.executables, [task])
     offer_image(image.image_id, resources.enter_context(resources.enter_context(image).open_archive()))

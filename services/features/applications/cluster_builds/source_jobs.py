@@ -17,8 +17,10 @@ from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.features.applications.cluster_builds.client import RunningJob, start_job
 from swarmbus.features.applications.cluster_builds.jobs import SourceJob
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
+from swarmbus.features.applications.cluster_builds.session import NoBuildNode
 from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.releases.interface.planning import SourceBuild, fetch_pins
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.operations.context import Context
 
@@ -78,7 +80,10 @@ async def start_source_job(
     probe: tuple[str, ...] = (),
 ) -> AsyncIterator[RunningJob]:
     """Send a request to a node. This runs none of the application's code, and needs no language runtime."""
-    target = await asyncio.to_thread(request.choose_architectures)
+    try:
+        target = await asyncio.to_thread(request.choose_architectures)
+    except FailedPrecondition as error:
+        raise NoBuildNode("no node can build: the builders don't support the nodes' architecture") from error
     env, _ = await select_variables(context, source, on_cluster=True)
     constraints = [set(each.task.placement.constraints) for each in source.owners]
     needs = BuildNeeds(

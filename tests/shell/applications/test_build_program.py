@@ -1,0 +1,239 @@
+"""Runs the client's side of a cluster build against the real program, in a local process instead of a task."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import platform
+import sys
+import tarfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any
+
+import pytest
+
+from swarmbus import Client
+from swarmbus.features.applications.builders import build_request
+from swarmbus.features.applications.builders.architectures import TargetArchitectures, choose_architectures
+from swarmbus.features.applications.builders.node.language import predict_foreign_modules
+from swarmbus.features.applications.cluster_builds import client, source_archive
+from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
+from swarmbus.features.applications.cluster_builds.session import NoBuildNode
+from swarmbus.features.releases.workflows.planning.build import package_apps
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, with_build_options
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.messages.exec import OutputChunk
+from swarmbus.kit.model.states import LogStream
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.local_files import LOCAL_FILES
+from tests.shell.applications.test_app_variables import server, store, with_client  # noqa: F401
+from tests.support.inputs.source_apps import create_build_request, write_files
+
+PROGRAM = "from swarmbus.features.applications.cluster_builds.program import main; main({!r})"
+NEEDS_COMPILER = "[ -n \"$NODE_OPTIONS\" ] || { echo 'sh: 1: gcc: not found'; exit 127; }"
+
+
+class LocalNode:
+    """Replaces the leader, a build, and its exec session."""
+
+    node_name, memory_bytes, exit_code = "n1", 1 << 30, None
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.session, self.can_build = directory, self, True
+        self.program = PROGRAM.format(str(directory / "cache"))
+        self.steps: list[str] = []
+        self.lines: list[str] = []
+
+    @asynccontextmanager
+    async def open_build(self, _: Context, needs: BuildNeeds) -> AsyncIterator[LocalNode]:
+        if not self.can_build:
+            raise NoBuildNode("no node can build: all are rootless")
+        self.needs = needs
+        self.steps.append("open")
+        env = {**os.environ, "SWARMBUS_SECRETS_DIR": str(self.directory)}
+        self._process = await asyncio.create_subprocess_exec(
+            sys.executable,
+            "-c",
+            self.program,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            cwd=mkdtemp(dir=self.directory),
+            env=env,
+        )
+        try:
+            yield self
+        finally:
+            self._process.stdin.close()
+            await self._process.communicate()
+            self.steps.append("close")
+
+    async def write(self, data: bytes) -> None:
+        self._process.stdin.write(data)
+
+    async def output(self) -> AsyncIterator[OutputChunk]:
+        while data := await self._process.stdout.read(100):
+            yield OutputChunk(stream=LogStream.STDOUT, data=data)
+
+    async def store_image(self, image_id: str) -> tuple[int, str]:
+        self.steps.append("store")
+        return 1, image_id
+
+    def package(
+        self, *commands: str, isolation: str = "confined", is_dry_run: bool = False, **options: Any
+    ) -> list[str]:
+        """Build one directory for each command, and return the image IDs."""
+        text = "services:\n"
+        for number, command in enumerate(commands):
+            write_files(self.directory / f"app{number}", {"Procfile": f"build: {command}", "run": "#!/bin/sh"})
+            text += f"  s{number}: {{x-driver: process, build: app{number}, command: ./run, isolation: {isolation}}}\n"
+        file = parse_stack_files([(str(self.directory / "stack.yaml"), text)], "shop", {}, reader=LOCAL_FILES)
+
+        async def run(admin: Client) -> list[str]:
+            await store(admin, is_admin=False, THEME="dark")
+            variables = await fetch_variables(admin, "shop")
+            context = Context(admin, CallbackReporter(lambda event: self.lines.append(event.message)))
+            async with package_apps(
+                context, file, (), variables, DeployOptions(**options), is_dry_run=is_dry_run
+            ) as apps:
+                return [each.program.image_id for each in apps.values()]
+
+        return with_client(run)
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> LocalNode:
+    request.getfixturevalue("server")
+    found = LocalNode(tmp_path)
+    monkeypatch.setattr(client, "open_build", found.open_build)
+    monkeypatch.setattr(build_request, "choose_architectures", lambda *_: TargetArchitectures({"x86_64": ("n1",)}))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "local"))
+    return found
+
+
+def test_node_builds_same_image_as_client(node: LocalNode) -> None:
+    local = node.package("ln -s run start")
+    assert not node.steps
+    assert node.package("ln -s run start", build="cluster") == local
+
+
+def test_memory_limit_sets_heap_size_without_repeating_build(node: LocalNode) -> None:
+    command = "echo $NODE_OPTIONS | tee options"
+    first = node.package(command, build="cluster")
+    assert "    --max-old-space-size=768" in node.lines
+    node.memory_bytes *= 2
+    assert node.package(command, build="cluster") == first
+    assert node.package(command, build="cluster", no_cache=True) != first
+
+
+@pytest.mark.parametrize("is_dry_run", [False, True])
+def test_node_is_released_before_next_directory_builds(node: LocalNode, is_dry_run: bool) -> None:
+    node.package("touch a", "touch b", build="cluster", is_dry_run=is_dry_run)
+    assert node.steps == ["open", *["store"] * (not is_dry_run), "close", "open", "close"]
+
+
+@pytest.mark.parametrize(("isolation", "value"), [("confined", "dark"), ("none", "")])
+def test_operator_variable_reaches_only_confined_build(node: LocalNode, isolation: str, value: str) -> None:
+    node.package('echo "theme=$THEME"', isolation=isolation, build="cluster")
+    assert f"    theme={value}" in node.lines
+    assert node.needs.is_trusted == (not value)
+
+
+@pytest.mark.parametrize("command", ["echo ERR_OSSL_EVP_UNSUPPORTED; exit 3", "ln -s /etc link", "rm run; touch a"])
+def test_error_is_same_as_in_local_build(node: LocalNode, command: str) -> None:
+    errors = []
+    for build in ("auto", "cluster"):
+        with pytest.raises(SwarmError) as raised:
+            node.package(command, build=build)
+        errors.append(
+            (raised.type, str(raised.value), raised.value.details, getattr(raised.value, "__notes__", [])[:1])
+        )
+    assert errors[0] == errors[1]
+    assert node.steps == ["open", "close"]
+
+
+@pytest.mark.parametrize("name", ["npm_token", "license"])
+def test_build_secret_stays_out_of_log_and_image(node: LocalNode, name: str) -> None:
+    (node.directory / name).write_text("swordfish\n")
+    with pytest.raises(FailedPrecondition, match=rf"{name.upper()} to page"):
+        node.package(f"echo ${name.upper()} | tee page", build_secrets=(name,))
+    assert "    ***" in node.lines
+
+
+def test_auto_uses_node_when_compiler_is_missing(node: LocalNode) -> None:
+    with pytest.raises(FailedPrecondition, match="--build cluster"):
+        node.package(NEEDS_COMPILER, build="local")
+    assert not node.steps
+    node.package(NEEDS_COMPILER)
+    assert sum(each.startswith("building on the cluster: this computer lacks") for each in node.lines) == 1
+
+
+def test_only_preference_builds_locally_when_no_node_can(node: LocalNode) -> None:
+    node.can_build = False
+    with pytest.raises(NoBuildNode):
+        node.package("true", build="cluster")
+    with pytest.raises(FailedPrecondition, match=r"(?s)gcc: not found.*all are rootless"):
+        node.package(NEEDS_COMPILER)
+    assert node.package("true", build="prefer-cluster")
+
+
+def test_preference_builds_locally_for_unknown_architecture(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(build_request, "choose_architectures", choose_architectures)
+    assert node.package("true", build="prefer-cluster")
+    assert not node.steps
+
+
+@pytest.mark.parametrize("line", ["{", '{"type": "BuildResult", "image_id": "other:latest"}'])
+def test_invalid_event_fails_build(node: LocalNode, line: str) -> None:
+    node.program = f"import sys; print({line!r}, flush=True); sys.stdin.buffer.read()"
+    with pytest.raises(FailedPrecondition, match="invalid message"):
+        node.package("true", build="cluster")
+
+
+def test_large_source_is_rejected_before_node_is_used(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(source_archive, "SOURCE_BYTES_MAX", 1 << 20)
+    (write_files(node.directory / "app0", {"a": ""}) / "video").write_bytes(os.urandom(2 << 20))
+    with pytest.raises(InvalidArgument, match=r"exceeds 1 MiB.*such as video"):
+        node.package("true", build="cluster")
+    assert not node.steps
+
+
+@pytest.mark.parametrize("name", ["../outside", "{}/outside", "link/outside", "link"])
+def test_extraction_stays_in_its_directory(tmp_path: Path, name: str) -> None:
+    data, link = io.BytesIO(), tarfile.TarInfo("link")
+    link.type, link.linkname = tarfile.SYMTYPE, ".."
+    with tarfile.open(fileobj=data, mode="w:gz") as archive:
+        archive.addfile(link)
+        archive.addfile(tarfile.TarInfo(name.format(tmp_path)))
+    with pytest.raises(InvalidArgument, match="outside the source"):
+        source_archive.extract_source(io.BytesIO(data.getvalue()), tmp_path / "source")
+    assert not (tmp_path / "outside").exists()
+
+
+@pytest.mark.parametrize(
+    ("system", "command", "settings", "expected"),
+    [
+        ("Darwin", "next start", "", True),
+        ("Linux", "next start", "", False),
+        ("Darwin", "swarmctl static out", "", False),
+        ("Darwin", "next start", "os=linux", False),
+    ],
+)
+def test_foreign_modules_are_predicted_only_without_doubt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, system: str, command: str, settings: str, expected: bool
+) -> None:
+    monkeypatch.setattr(platform, "system", lambda: system)
+    files = {"package.json": '{"dependencies": {"next": "16"}}', ".npmrc": settings}
+    request = create_build_request(tmp_path, files, command, architectures=(platform.machine(),))
+    assert bool(predict_foreign_modules(request)) == expected
+
+
+@pytest.mark.parametrize("arguments", [("remote", None, ()), ("auto", 0, ()), ("local", 1, ()), ("local", None, "key")])
+def test_invalid_build_options_are_rejected(arguments: Any) -> None:
+    with pytest.raises(InvalidArgument):
+        with_build_options(DeployOptions(), *arguments, no_cache=False)
