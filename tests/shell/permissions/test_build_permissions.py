@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck, authorize_exec_session
 from swarmbus.features.applications.cluster_builds import messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds
 from swarmbus.features.applications.cluster_builds.coordinator import BuildCoordinator
@@ -187,6 +187,14 @@ def test_build_cannot_be_copied_or_updated(user: User) -> None:
     with pytest.raises((PermissionDenied, InvalidArgument)):
         builds.request(user, control.CREATE_SERVICE, control.CreateServiceRequest(spec=copy))
     assert builds.service == service
+
+
+def test_operator_cannot_remove_task_or_network_of_build() -> None:
+    builds = Builds(*list_objects(start_build(ADMIN).state))
+    (network,) = builds.state.networks.values()
+    for each in (builds.state.tasks[builds.service.id], network):
+        with pytest.raises(PermissionDenied):
+            PermissionCheck(OPERATOR, builds.state).check_change(each, None)
 
 
 def test_operator_cannot_mount_build_cache_or_remove_trusted_build() -> None:

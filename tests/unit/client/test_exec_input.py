@@ -180,6 +180,8 @@ def test_image_upload_ends_when_archive_is_unreadable():
 
     async def upload(cat):
         async with Exec(cat).open("task", RunCommand(argv=("cat",), input=True)) as session:
-            return (await push._send_chunks(read_archive(), session)).errno, cat.is_input_closed
+            failures = []
+            await push._send_chunks(read_archive(), session, failures.append)
+            return failures[0].errno, cat.is_input_closed
 
     assert run(upload(Cat())) == (errno.EIO, True)

@@ -29,7 +29,7 @@ from swarmbus.features.applications.cluster_builds.node_choice import (
     Candidate,
 )
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import Internal, NotFound, SwarmError, Unavailable
+from swarmbus.kit.errors import Internal, SwarmError, Unavailable
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.networks import CreateNetworkRequest
@@ -179,7 +179,7 @@ class BuildCoordinator(Controller):
         key = await self._identify(context, request.ticket)
         found, task_id = self._find(key), self._describe(key).task_id
         if found is None or task_id is None or self._tasks is None:
-            raise NotFound("the build is not running")
+            return StoredImage(interruption="its task is not running")
         service, claim = found
         if service.id not in self._uploads:
             user = find_named_user(self._state, context.caller.addr)

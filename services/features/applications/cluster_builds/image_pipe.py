@@ -29,6 +29,6 @@ async def pipe_image(context: Context, task_id: TaskId, image_id: str, stack: st
     quiet = Context(context.client, CallbackReporter(lambda event: notes.append(event.message)), context.clock)
     try:
         port, digest = await upload_image(quiet, StreamedImage(image_id, read_chunks), stack=stack)
-    except (ExecFailed, NotFound) as error:
-        raise Unavailable(f"the upload of the image was interrupted: {error}") from error
+    except (ExecFailed, NotFound, Unavailable) as error:
+        return StoredImage(interruption=str(error))
     return StoredImage(port=port, digest=digest, notes=tuple(notes))

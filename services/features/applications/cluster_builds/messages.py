@@ -81,6 +81,8 @@ class StoredImage(Value, frozen=True, kw_only=True):
     port: int = 0
     digest: str = ""
     notes: tuple[str, ...] = ()
+    interruption: str = ""
+    """The reason that the upload stopped. As an error, it would make the connection repeat the request."""
 
 
 START_BUILD = declare_leader_call("control.start_build", StartBuildRequest, BuildStatus, Owner.DISPATCHER, MANAGERS)

@@ -21,7 +21,6 @@ from swarmbus.operations.context import Context
 POLL_INTERVAL_S: Final = 0.5
 RETRY_MS: Final = 30_000
 FINISH_TIMEOUT_S: Final = 5.0
-_KILLED: Final = 128
 _LOCAL_HINT: Final = "to build on this computer instead, deploy with --build local"
 
 
@@ -45,11 +44,10 @@ class ClusterBuild:
         """Store an image that the program has offered. Return the port at which nodes pull it, and its digest."""
         request = messages.StoreImageRequest(ticket=self._ticket, image_id=image_id)
         stored = messages.StoredImage()
-        try:
-            while not stored.digest:
-                stored = await call_method(self._context.client, messages.STORE_BUILD_IMAGE, request)
-        except NotFound as error:
-            raise Unavailable(str(error)) from error
+        while not stored.digest:
+            stored = await call_method(self._context.client, messages.STORE_BUILD_IMAGE, request)
+            if stored.interruption:
+                raise Unavailable(stored.interruption)
         for note in stored.notes:
             self._context.output.print_to_stderr(note)
         return stored.port, stored.digest
@@ -75,16 +73,16 @@ async def open_build(context: Context, needs: BuildNeeds) -> AsyncIterator[Clust
             is_lost = isinstance(error, ExecFailed) or is_transient(error)
             if session is None:
                 is_lost = is_lost or isinstance(error, NotFound | FailedPrecondition)
-            if not is_lost and (session is None or (session.exit_code or 0) < _KILLED):
+            if not is_lost:
                 raise
             last = await _finish(context, ticket, has_died=True)
             if clock.wall() - started_at > DURATION_S_MAX - messages.START_TIMEOUT_S:
                 last = BuildStatus(failure=f"it exceeded the limit of {DURATION_S_MAX / 60:g} minutes")
-            elif is_lost and (last.is_temporary or not last.failure):
+            elif not last.failure:
                 last = BuildStatus(failure=str(error), is_temporary=True)
-            if not last.failure:
-                raise
-            raise _convert_failure(last, status.node_name) from error
+            failure = _convert_failure(last, status.node_name)
+            failure.__notes__[:0] = getattr(error, "__notes__", ())
+            raise failure from error
     finally:
         await _finish(context, ticket)
 
@@ -94,7 +92,7 @@ async def _finish(context: Context, ticket: str, *, has_died: bool = False) -> B
     with suppress(SwarmError, TimeoutError):  # The leader also removes the task without this request.
         async with asyncio.timeout(FINISH_TIMEOUT_S):
             return await call_method(context.client, messages.FINISH_BUILD, request)
-    return BuildStatus(failure="the leader did not respond", is_temporary=True)
+    return BuildStatus()
 
 
 def _convert_failure(status: BuildStatus, node: str) -> SwarmError:

@@ -1,0 +1,111 @@
+"""Tests the leader's copy of an image from a build task to a real store, over simulated exec sessions."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import random
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from swarmbus.addons.images.archive import load_archive
+from swarmbus.addons.images.store import BlobStore
+from swarmbus.client.task_exec import Exec
+from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
+from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
+from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, StoredImage
+from swarmbus.features.applications.cluster_builds.session import NoBuildNode, open_build
+from swarmbus.kit.errors import InvalidArgument, Unimplemented
+from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, OutputChunk
+from swarmbus.kit.messages.images import StackStore, StoreTask
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.images.push import UploadRejected, iter_compressed_chunks
+from tests.support.running import run_async
+
+SIZE = 200_000
+
+
+class Tasks:
+    """A connection to a build task and a store task."""
+
+    def __init__(self, store: BlobStore, image: PackedApplication) -> None:
+        self.store, self.image, self.uploaded_bytes, self.build_error = store, image, 0, ""
+        self._inputs: dict[str, asyncio.Queue[ExecInput]] = {}
+
+    def pipe(self, image_id: str = "") -> StoredImage:
+        client = AsyncMock(exec=Exec(self))
+        client.images.open_stack_store.return_value = StackStore(tasks=(StoreTask(id="store", node_id="n1"),))
+        client.tasks.list.return_value = ()
+        context = Context(client, CallbackReporter(None))
+        return run_async(pipe_image(context, "build", image_id or self.image.image_id, "site"))
+
+    async def call(self, _: object, item: ExecInput) -> None:
+        self._inputs[item.conversation_id].put_nowait(item)
+
+    @asynccontextmanager
+    async def stream(self, _: object, request: OpenExec) -> AsyncIterator[Any]:
+        async with aclosing(self._run(request.task_id, request.act)) as outputs:
+            yield outputs
+
+    async def _run(self, task: str, act: Any) -> AsyncIterator[ExecOutput]:
+        self._inputs[task], data, code = asyncio.Queue(), b"", 0
+        yield ExecOutput(conversation_id=task)
+        while act.input and not (item := await self._inputs[task].get()).ended:
+            data += item.data
+        try:
+            output = self._export(data) if task == "build" else self._run_store(act.argv, data)
+        except InvalidArgument:
+            output, code = b"", 1
+        pieces, error = (OutputChunk(data=output),), self.build_error if task == "build" else ""
+        yield ExecOutput(conversation_id=task, pieces=pieces, done=True, exit_code=code, error=error)
+
+    def _export(self, data: bytes) -> bytes:
+        with self.image.open_archive() as archive:
+            output = b"".join(iter_compressed_chunks(archive, frozenset(data.decode().split()[1:])))
+        return output[: SIZE // 2] if self.build_error else output
+
+    def _run_store(self, argv: tuple[str, ...], data: bytes) -> bytes:
+        if "held" in argv:
+            return "\n".join(("", *self.store.list_digests())).encode()
+        if "manifest" in argv:
+            return self.store.find_blob_path(argv[-1]).read_bytes()
+        self.uploaded_bytes = len(data)
+        return load_archive(self.store, io.BytesIO(data)).encode()
+
+
+@pytest.fixture
+def tasks(tmp_path: Path) -> Iterator[Tasks]:
+    (tmp_path / "data").write_bytes(random.Random(1).randbytes(SIZE))
+    store = BlobStore(tmp_path / "store")
+    store.open()
+    with pack_files(tmp_path, ["data"], {}) as image:
+        yield Tasks(store, image)
+
+
+def test_image_pipe_sends_only_missing_layers(tasks: Tasks) -> None:
+    digest = tasks.pipe().digest
+    assert tasks.uploaded_bytes > SIZE
+    assert tasks.pipe().digest == digest
+    assert tasks.uploaded_bytes < SIZE / 50
+
+
+def test_image_pipe_rejects_other_image_than_planned(tasks: Tasks) -> None:
+    with pytest.raises(UploadRejected, match="does not match"):
+        tasks.pipe(f"sha256:{'0' * 64}")
+
+
+def test_image_pipe_reports_lost_build_instead_of_truncated_archive(tasks: Tasks) -> None:
+    tasks.build_error = "the node is gone"
+    assert tasks.pipe() == StoredImage(interruption="the node is gone")
+
+
+def test_no_node_can_build_when_leader_lacks_method() -> None:
+    client = SimpleNamespace(_connection=SimpleNamespace(call=AsyncMock(side_effect=Unimplemented("unknown"))))
+    with pytest.raises(NoBuildNode, match="no node can build: a manager runs an earlier version"):
+        run_async(open_build(Context(client, CallbackReporter(None)), BuildNeeds(stack="site")).__aenter__())
