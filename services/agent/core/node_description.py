@@ -68,6 +68,7 @@ def describe_node(
         NodeCapability.CONFINEMENT: has_overlay and any(facts.can_confine for _, facts in ordered),
         NodeCapability.BUILDS: has_overlay and any(facts.can_build for _, facts in ordered),
         NodeCapability.RUNTIMES: "process" in drivers and bool(host.glibc),
+        NodeCapability.APP_PACKAGES: "process" in drivers and bool(host.glibc),
         NodeCapability.TASK_FIREWALL: has_firewall,
     }
     capabilities = frozenset(each for each in NodeCapability if depends_on_host.get(each, True))

@@ -127,7 +127,7 @@ class CondaSelection(NamedTuple):
     def _unpack(self, request: RuntimeRequest, lock: LockedRuntime) -> Path:
         def fill(prefix: Path) -> None:
             title = f"{self.recipe.title} {lock.version}"
-            _run_cancelable(request, download_packages(lock.packages, title, request.report))
+            run_until_canceled(request, download_packages(lock.packages, title, request.report))
             for package in lock.packages:
                 unpack_package(get_package_path(package), prefix, self.recipe.files)
             self.recipe.finish(prefix)
@@ -151,14 +151,14 @@ class CondaSelection(NamedTuple):
     def _resolve(self, request: RuntimeRequest) -> LockedRuntime:
         main, *others = self.recipe.packages
         for version in self.versions:
-            _check_channel()
+            check_channel()
             with suppress(NotFound):
                 specs = (f"{main} {version}", *others)
-                return _run_cancelable(request, resolve_packages(specs, self.platform)).to_runtime(main)
+                return run_until_canceled(request, resolve_packages(specs, self.platform)).to_runtime(main)
         raise FailedPrecondition(f"no matching version of {self.recipe.title} is available for {self.platform}")
 
 
-def _check_channel() -> None:
+def check_channel() -> None:
     """Raise FailedPrecondition if the channel doesn't respond, because the solver would retry for minutes."""
     channel = get_channel_url()
     if channel.startswith("file:"):
@@ -172,7 +172,7 @@ def _check_channel() -> None:
             raise FailedPrecondition(f"cannot connect to {channel}: {reason}") from None
 
 
-def _run_cancelable(request: RuntimeRequest, work: Coroutine[Any, Any, _Result]) -> _Result:
+def run_until_canceled(request: RuntimeRequest, work: Coroutine[Any, Any, _Result]) -> _Result:
     async def wait() -> _Result:
         task = asyncio.create_task(work, name="packages")  # noqa: TID251 - asyncio.run cancels and awaits it
         while not (await asyncio.wait([task], timeout=_POLL_INTERVAL_S))[0]:

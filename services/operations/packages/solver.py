@@ -32,17 +32,22 @@ class Resolution(NamedTuple):
     """The packages, sorted by name."""
     glibc: tuple[int, int]
     """The oldest version of glibc that the packages work with."""
+    dependencies: dict[str, list[str]] = {}
+    """The names of the packages that each package needs."""
 
     def to_runtime(self, main_package: str, wheels: Sequence[LockedPackage] = ()) -> LockedRuntime:
         version = next(each.version for each in self.packages if each.name == main_package)
         return LockedRuntime(version=version, glibc=self.glibc, packages=(*self.packages, *wheels))
 
 
-async def resolve_packages(specs: Sequence[str], architecture: str) -> Resolution:
+async def resolve_packages(
+    specs: Sequence[str], architecture: str, glibc: tuple[int, int] = GLIBC_MIN, constraints: Sequence[str] = ()
+) -> Resolution:
     """Resolve specs such as ``python=3.13``, with their dependencies.
 
     ``architecture`` is a key of ``SUBDIRECTORIES``, or a subdirectory such as ``osx-arm64``. Raises NotFound if no
-    packages satisfy the specs, and another SwarmError if the channel can't be read.
+    packages satisfy the specs, and another SwarmError if the channel can't be read. ``constraints`` are specs that
+    apply only to packages that are needed anyway.
     """
     subdirectory, channel = SUBDIRECTORIES.get(architecture, architecture), get_channel_url()
     if "-" not in subdirectory:
@@ -53,7 +58,8 @@ async def resolve_packages(specs: Sequence[str], architecture: str) -> Resolutio
         "cache": str(get_cache_directory() / "repodata"),
         "specs": list(specs),
         "subdirectory": subdirectory,
-        "host": _describe_host(subdirectory),
+        "host": _describe_host(subdirectory, glibc),
+        "constraints": list(constraints),
     }
     command = (sys.executable, "-P", solver_process.__file__)
     certificates = find_fallback_certificates()
@@ -67,22 +73,23 @@ async def resolve_packages(specs: Sequence[str], architecture: str) -> Resolutio
     else:
         reason = done.stderr.strip() or f"the solver exited with code {done.returncode}"
         if done.returncode == solver_process.UNSOLVABLE_EXIT_CODE:
-            raise NotFound(f"cannot resolve {specs[0]} for {subdirectory} from {CHANNEL}: {reason}")
+            raise NotFound(f"cannot resolve {', '.join(specs)} for {subdirectory} from {CHANNEL}: {reason}")
     failure = FailedPrecondition(f"cannot read the package index of {channel}: {' '.join(reason.split())}")
     failure.add_note(CONDA_HINT)
     raise failure
 
 
-def _describe_host(subdirectory: str) -> dict[str, str]:
+def _describe_host(subdirectory: str, glibc: tuple[int, int]) -> dict[str, str]:
     """Return the versions of conda's virtual packages."""
     if subdirectory.startswith("osx-"):
         return {"__unix": "0", "__osx": platform.mac_ver()[0] or "13.5"}
-    return {"__unix": "0", "__linux": "4.18", "__glibc": ".".join(map(str, GLIBC_MIN))}
+    return {"__unix": "0", "__linux": "4.18", "__glibc": ".".join(map(str, glibc))}
 
 
 def _parse_records(text: str) -> Resolution:
     records = msgspec.json.decode(text)
+    names = {record["name"]: [re.split(r"[^\w.+-]", each)[0] for each in record["depends"]] for record in records}
     needed = [re.match(r"__glibc >=(\d+)\.(\d+)", each) for record in records for each in record.pop("depends")]
     packages = sorted(msgspec.convert(records, list[LockedPackage]), key=lambda each: each.name)
     glibc = max(((int(found[1]), int(found[2])) for found in needed if found), default=_CHANNEL_GLIBC)
-    return Resolution(tuple(packages), glibc)
+    return Resolution(tuple(packages), glibc, names)

@@ -26,6 +26,7 @@ async def _solve(request: dict[str, Any]) -> list[dict[str, object]]:
         gateway=rattler.Gateway(Path(request["cache"])),
         platforms=[request["subdirectory"], "noarch"],
         virtual_packages=host,
+        constraints=request["constraints"],
     )
     return [
         {

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import io
 import json
 import platform
 import shutil
 import subprocess
 import sys
-import tarfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -35,6 +33,7 @@ from swarmbus.operations.packages.interpreter_sources import (
 )
 from swarmbus.operations.packages.solver import SUBDIRECTORIES
 from swarmbus.operations.packages.uv import find_uv
+from tests.support.fakes.conda_channel import create_channel, publish, write_archive
 from tests.support.inputs.source_apps import create_build_request, write_files
 from tests.support.third_party.language_runtimes import build_offline_environment
 from tests.support.third_party.python_trees import FOREIGN_ARCH, NATIVE_ARCH
@@ -45,35 +44,13 @@ needs_uv = pytest.mark.skipif(not find_uv(), reason="needs uv")
 @pytest.fixture(autouse=True)
 def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty channel, on a host without Node.js on which the usual downloads fail."""
-    channel = tmp_path / "channel"
-    for name in ("noarch", *SUBDIRECTORIES.values()):
-        (channel / name).mkdir(parents=True)
-        (channel / name / "repodata.json").write_text('{"packages": {}}')
+    channel = create_channel(tmp_path / "channel")
     if find_uv():
         (tmp_path / "uv").symlink_to(find_uv())
     own = {"PATH": tmp_path, "SWARMBUS_CONDA_MIRROR": channel.as_uri(), "SWARMBUS_PACKAGE_CACHE": tmp_path / "packages"}
     for name, value in (build_offline_environment(tmp_path) | own).items():
         monkeypatch.setenv(name, str(value))
     return channel
-
-
-def write_archive(path: Path, files: Mapping[str, str]) -> Path:
-    with tarfile.open(path, f"w:{path.suffix[1:]}") as archive:
-        for name, text in files.items():
-            member = tarfile.TarInfo(name)
-            member.mode, member.size = 0o755, len(text)
-            archive.addfile(member, io.BytesIO(text.encode()))
-    return path
-
-
-def publish(channel: Path, architecture: str, name: str, version: str, files: Mapping[str, str]) -> None:
-    directory = channel / SUBDIRECTORIES[architecture]
-    path = write_archive(directory / f"{name}-{version}-0.tar.bz2", files)
-    index = json.loads((directory / "repodata.json").read_text())
-    record = {"name": name, "version": version, "build": "0", "build_number": 0, "subdir": directory.name}
-    content = path.read_bytes()
-    index["packages"][path.name] = record | {"size": len(content), "sha256": hashlib.sha256(content).hexdigest()}
-    (directory / "repodata.json").write_text(json.dumps(index))
 
 
 def test_nodejs_comes_from_conda_forge_and_then_from_cache(

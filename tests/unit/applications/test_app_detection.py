@@ -379,13 +379,11 @@ def test_dockerfile_port_comes_from_last_stage(text: str, port: int | None) -> N
         ({"shop.csproj": ""}, ".NET"),
     ],
 )
-def test_unbuilt_language_is_named_with_commands_that_build_image(
-    tmp_path: Path, files: dict[str, str], language: str
-) -> None:
+def test_unbuilt_language_is_named_with_procfile_lines(tmp_path: Path, files: dict[str, str], language: str) -> None:
     directory = write_files(tmp_path / "shop", files)
     with pytest.raises(InvalidArgument, match=f"this is a {language} application") as caught:
         detect_app_definition(directory, "")
-    assert "railpack build --name shop ." in caught.value.problems[0].hint
+    assert "\n      packages: " in caught.value.problems[0].hint
     with pytest.raises(InvalidArgument, match=f"{language} application.*Dockerfile cannot be used"):
         detect_app_definition(write_files(directory, {"Dockerfile": ""}), NO_DOCKER)
 
@@ -399,6 +397,7 @@ def test_unbuilt_language_is_named_with_commands_that_build_image(
         ({"Cargo.toml": "", "requirements.txt": ""}, "gunicorn app:app", False),
         ({"Cargo.toml": "", "server": "\x7fELF" + "\0" * 20}, "./server", False),
         ({"Gemfile": "", "Procfile": "build: bundle install"}, "bundle exec puma", False),
+        ({"Gemfile": "", "Procfile": "packages: ruby"}, "ruby app.rb", False),
         ({"Gemfile": ""}, "swarmctl static _site", False),
     ],
 )

@@ -47,6 +47,7 @@ STORED = [
             "Overlay/swarmbus",
             "Isolation/confined",
             "Image/runtimes",
+            "Image/packages",
             "Firewall/task-ports",
             "RestoreTest/original",
             "Dispatcher/operations",

@@ -58,6 +58,7 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.syntax.image_names import find_image_stack, split_image
 from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory, sync_file_system
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.kit.runtime.package_prefix import PLACEHOLDER, PREFIX_DIRECTORY, PREFIX_VARIABLE, relocate_directory
 from swarmbus.kit.wire.codec import prepare_type
 
 if TYPE_CHECKING:
@@ -163,8 +164,10 @@ class AppCache(ImageCache):
     def _download(self, image: str, on_progress: ProgressCallback) -> CachedAppDirectories:
         source, digest = RegistryRepository(image), split_image(image)[2]
         parts, defaults = source.fetch_description(digest, self._architecture)
+        has_packages = len(parts) > 1 and defaults.env.get(PREFIX_VARIABLE) == PLACEHOLDER
+        packages = parts[1] if has_packages else []
         app, *runtime = (
-            self._ensure_layers_extracted(layers, source, on_progress, limits)
+            self._ensure_layers_extracted(layers, source, on_progress, limits, packages)
             for layers, limits in zip(parts, self._limits, strict=False)
         )
         trees = CachedAppDirectories(app, "".join(runtime), tuple(defaults.env.items()), defaults.path)
@@ -194,18 +197,29 @@ class AppCache(ImageCache):
         """Return a tree's path, for read-only use."""
         return self._entries / tree
 
+    def _compute_tree_name(self, layers: list[str], source: RegistryRepository, packages: list[str]) -> str:
+        inputs = (*layers, str(self._entries), *packages) if packages else layers
+        tree = hashlib.sha256(" ".join(map(source.get_cache_key, inputs)).encode()).hexdigest()
+        return f"{_STACK_TREE_PREFIX}{tree}" if source.stack else tree
+
     def _ensure_layers_extracted(
-        self, layers: list[str], source: RegistryRepository, on_progress: ProgressCallback, limits: Limits
+        self,
+        layers: list[str],
+        source: RegistryRepository,
+        on_progress: ProgressCallback,
+        limits: Limits,
+        packages: list[str],
     ) -> str:
-        tree = hashlib.sha256(" ".join(map(source.get_cache_key, layers)).encode()).hexdigest()
-        tree = f"{_STACK_TREE_PREFIX}{tree}" if source.stack else tree
+        """``packages`` has the layers of the image's runtime if that has conda packages, whose path the tree contains."""
+        tree = self._compute_tree_name(layers, source, packages)
+        runtime = self._entries / self._compute_tree_name(packages, source, packages) if packages else None
         with self._claim(source.image, tree):
             if not (self._entries / tree).exists():
                 self.clean_up()
                 with self._guard:
                     self._builds[tree] = [self._layer_path(each, source) for each in layers]
                 try:
-                    self._build_directory_from_layers(tree, layers, source, on_progress, limits)
+                    self._build_directory_from_layers(tree, layers, source, on_progress, limits, runtime)
                 finally:
                     with self._guard:
                         del self._builds[tree]
@@ -272,7 +286,13 @@ class AppCache(ImageCache):
                 remove_atomically(layer)
 
     def _build_directory_from_layers(
-        self, tree: str, layers: list[str], source: RegistryRepository, on_progress: ProgressCallback, limits: Limits
+        self,
+        tree: str,
+        layers: list[str],
+        source: RegistryRepository,
+        on_progress: ProgressCallback,
+        limits: Limits,
+        runtime: Path | None,
     ) -> None:
         try:
             make_directory(self._layers_dir)
@@ -313,6 +333,9 @@ class AppCache(ImageCache):
                     copy_function=partial(os.link, follow_symlinks=False),
                 )
             check_unpacked_directory(partial_dir, limits, source.display_name)
+            if runtime is not None:
+                reserve = partial(check_free_space, partial_dir, name=source.display_name, for_stack=bool(source.stack))
+                relocate_directory(partial_dir, PLACEHOLDER, str(runtime / PREFIX_DIRECTORY), reserve)
             (self._entries / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
             # Flush before the rename, so that an unpacked directory that has its final name is complete even after a
             # power failure.

@@ -54,6 +54,7 @@ from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
 from swarmbus.kit.runtime.dynamic_users import get_tasks_group_id, get_volumes_group_id
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
+from swarmbus.kit.runtime.package_prefix import PLACEHOLDER, PREFIX_DIRECTORY, PREFIX_VARIABLE
 
 DRIVER: Final = "process"
 OPTIONS: Final = (
@@ -348,7 +349,9 @@ def _find_group(name: str, path: str) -> int:
 def _build_environment(
     bundle: TaskBundle, container: ContainerSpec, ports: tuple[ChosenPort, ...], context: PreparedTaskResources
 ) -> tuple[str, ...]:
-    variables = dict(context.app_env) | {"PATH": DEFAULT_PATH}
+    prefix = str(context.python / PREFIX_DIRECTORY) if context.python else PLACEHOLDER
+    defaults = {name: value.replace(PLACEHOLDER, prefix) for name, value in context.app_env}
+    variables = defaults | {"PATH": DEFAULT_PATH}
     variables |= {name: os.environ[name] for name in INHERITED_ENV if name in os.environ}
     variables["PATH"] += f":{SWARMBUS_BIN_DIR}"
     # Disable Python's output buffering. Otherwise, the task's log lines would arrive late, and would be lost if the
@@ -378,6 +381,8 @@ def _build_environment(
         variables["SWARMBUS_VERSION"] = split_image(container.image)[1]
         variables["SWARMBUS_APP_DIR"] = str(context.work_dir)
     if context.python is not None:
+        if PREFIX_VARIABLE in defaults and "PATH" in defaults:
+            variables["PATH"] = f"{defaults['PATH']}:{variables['PATH']}"
         variables["PATH"] = f"{context.python}/bin:{variables['PATH']}"
         if certificates := next(filter(os.path.exists, CERTIFICATES), ""):
             variables["SSL_CERT_FILE"] = certificates

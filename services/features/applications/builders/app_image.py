@@ -85,11 +85,12 @@ def pack_files(
         ]
         parts: dict[str, Mapping[str, list[str]]] = {}
         for architecture, trees in runtimes.items():
+            owners = {name: tree for tree in trees for name in sorted(walk_files(tree), key=os.fsencode)}
             chunks = [
                 blobs.add(_pack_chunk(tree, chunk))
                 for tree in trees
                 for chunk in _split_into_chunks(
-                    tree, sorted(walk_files(tree), key=os.fsencode), RUNTIME_CHUNK_BYTES_MIN
+                    tree, [name for name, owner in owners.items() if owner is tree], RUNTIME_CHUNK_BYTES_MIN
                 )
             ]
             # Older nodes require bin/python in the layers under "python", and ignore the layers under "runtime".

@@ -18,6 +18,8 @@ from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_ar
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, Platform, ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.images.platforms import list_eligible_nodes
@@ -100,9 +102,25 @@ def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], *, 
             raise error
 
 
-def _is_active_and_outdated(node: Node) -> bool:
+def check_package_support(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -> None:
+    """Raise FailedPrecondition if a task could be assigned to a node that can't run an application's conda packages."""
+    active = filter(_accepts_processes, list_eligible_nodes(nodes, specs))
+    if names := sorted(x.name for x in active if not has_capability(x, NodeCapability.APP_PACKAGES)):
+        error = FailedPrecondition(
+            "cannot deploy conda packages: these nodes have an earlier version, or no glibc: "
+            + ", ".join(names[:_LISTED_NODES_MAX])
+        )
+        error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")
+        raise error
+
+
+def _accepts_processes(node: Node) -> bool:
     is_active = node.status.state is not NodeState.DOWN and node.spec.availability is Availability.ACTIVE
-    return is_active and _DRIVER in node.description.drivers and GLIBC_LABEL not in node.description.engine.labels
+    return is_active and _DRIVER in node.description.drivers
+
+
+def _is_active_and_outdated(node: Node) -> bool:
+    return _accepts_processes(node) and GLIBC_LABEL not in node.description.engine.labels
 
 
 def list_command_executables(specs: Iterable[ServiceSpec]) -> tuple[str, ...]:

@@ -57,16 +57,20 @@ def select_binaries(directory: Path, names: Iterable[str]) -> dict[str, Path]:
 
 
 def check_binaries(
-    binaries: Mapping[str, Path], started: Container[str], architecture: str, available: int
+    binaries: Mapping[str, Path],
+    started: Container[str],
+    architecture: str,
+    available: int,
+    supplied: Iterable[str] = (),
 ) -> Iterator[str]:
     """Yield warnings about binaries that the nodes may be unable to load.
 
     A package often has binaries for several platforms, so one for the architecture is enough. ``available`` is the
     minor version of the nodes' oldest glibc, or 0. Raises UnsuitableHost if a file whose base name is in ``started``
-    needs a newer one.
+    needs a newer one. ``supplied`` has the names of further libraries in the image.
     """
     packages = _group_by_package(binaries)
-    uploaded = {path.name for path in binaries.values()} | {"libstdc++.so.6"}
+    uploaded = {path.name for path in binaries.values()} | {"libstdc++.so.6", *supplied}
     if foreign := [name for name, found in packages.items() if architecture not in found]:
         yield f"binaries in {', '.join(foreign[:_LISTED_MAX])} don't run on {architecture} nodes\n  hint: {_HINT}"
     for path in (path for found in packages.values() for path in found.get(architecture, ())):

@@ -9,11 +9,18 @@ from threading import Event
 from swarmbus.features.applications.builders import source_files
 from swarmbus.features.applications.builders.app_image import detect_binary_platforms
 from swarmbus.features.applications.builders.architectures import (
+    check_package_support,
     choose_architectures,
 )
+from swarmbus.features.applications.builders.conda import list_package_names
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
-from swarmbus.features.applications.detection.procfile import extract_shell_line, format_cd_command, read_build_command
+from swarmbus.features.applications.detection.procfile import (
+    extract_shell_line,
+    format_cd_command,
+    read_build_command,
+    read_packages,
+)
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime.clock import Clock
@@ -35,6 +42,9 @@ def create_build_request(
     commands = [(*each.task.container.command, *each.task.container.args) for each in owners]
     lines = [extract_shell_line(argv) or shlex.join(argv) for argv in commands]
     command, include = build.command or read_build_command(folder), build.include
+    packages = build.packages or read_packages(folder, lines)
+    if list_package_names(packages):
+        check_package_support(nodes, owners)
     # Only Procfile lines change to a member's directory, so a member with other commands is built alone.
     if (workspace := find_enclosing_workspace(folder)) and all(
         argv[-1].startswith(f"{format_cd_command(workspace[1])}\n") for argv in commands
@@ -49,6 +59,7 @@ def create_build_request(
         files=files,
         build_only_files=source_files.list_build_only_files(folder, include),
         command=command,
+        packages=packages,
         env=env,
         start_commands=lines,
         cache=get_cache_directory(),

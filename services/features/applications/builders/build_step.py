@@ -18,8 +18,8 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from threading import Event
@@ -99,9 +99,12 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
             changed = FailedPrecondition(f"files in {request.directory} changed during the deployment")
             changed.add_note("run the command again")
             raise changed
-        with TemporaryDirectory(prefix="swarmbus-home-", ignore_cleanup_errors=True) as home:
+        with (
+            TemporaryDirectory(prefix="swarmbus-home-", ignore_cleanup_errors=True) as home,
+            activate_toolchains(toolchains, staging) as active,
+        ):
             _copy_home_files(Path(home))
-            variables = build_environment(toolchains, env, staging, home)
+            variables = build_environment(active, env, staging, home)
             for command in commands:
                 directory = staging / command.directory
                 if command.cached is not None:
@@ -215,6 +218,13 @@ def _preserve_empty_directories(directory: Path) -> None:
         if not directories and not files and parent != str(directory):
             Path(parent, ".keep").touch()
         directories[:] = [each for each in directories if each != "node_modules"]
+
+
+@contextmanager
+def activate_toolchains(toolchains: Sequence[Toolchain], directory: Path) -> Iterator[list[Toolchain]]:
+    """Yield the toolchains for ``build_environment``, while commands run in a directory."""
+    with ExitStack() as stack:
+        yield [stack.enter_context(each.activate(directory)) if each.activate else each for each in toolchains]
 
 
 def build_environment(

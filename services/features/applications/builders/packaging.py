@@ -17,20 +17,28 @@ from swarmbus.features.applications.builders.build_step import (
     list_built_files,
     run_build,
 )
+from swarmbus.features.applications.builders.conda import prepare_conda
 from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.node.language import prepare_node
 from swarmbus.features.applications.builders.python.package_changes import names_only_known_packages
 from swarmbus.features.applications.builders.python.toolchain import prepare_python
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
-from swarmbus.features.applications.builders.toolchain import PLACEHOLDER, BuildRequest, Language, Toolchain
+from swarmbus.features.applications.builders.toolchain import (
+    PLACEHOLDER,
+    RUNTIME_CHANGES,
+    BuildRequest,
+    Language,
+    Toolchain,
+)
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PYTHON_PACKAGE_CHANGES
+from swarmbus.kit.runtime.package_prefix import PREFIX_DIRECTORY
 from swarmbus.operations.packages.build_cache import walk_files
 
-LANGUAGES: Final[tuple[Language, ...]] = (prepare_node, prepare_go, prepare_python)
+LANGUAGES: Final[tuple[Language, ...]] = (prepare_node, prepare_go, prepare_python, prepare_conda)
 """The supported languages. In each phase of a build, their commands run in this order."""
 _URL_PLACEHOLDERS: Final = (
     (("DATABASE_URL",), "sqlite://:memory:"),
@@ -94,24 +102,29 @@ def check_app_binaries(
     started = {"node", *map(os.path.basename, list_command_tokens(request.directory, request.start_commands))}
     runs_node = any("NODE_ENV" in each.task_env for each in toolchains)
     warnings: list[str] = []
-    for architecture in target.nodes:
-        binaries = dict(own)
+    for architecture in runtimes or target.nodes:
+        binaries, supplied = dict(own), set[str]()
         # Skip Python, whose packages were selected by their platform tags or checked when they were compiled.
         for tree in (each for each in runtimes.get(architecture, ()) if not os.path.lexists(each / "bin/python")):
-            binaries |= select_binaries(tree, (name for name in walk_files(tree) if "darwin" not in name))
+            if (tree / PREFIX_DIRECTORY).is_dir():  # The solver selected these packages for the nodes.
+                supplied.update(map(os.path.basename, walk_files(tree)))
+            else:
+                binaries |= select_binaries(tree, (name for name in walk_files(tree) if "darwin" not in name))
         if runs_node and (platform.system(), normalize_architecture(platform.machine())) != ("Linux", architecture):
             check_native_modules(own, architecture)
-        warnings += check_binaries(binaries, started, architecture, target.glibc.get(architecture, 0))
+        warnings += check_binaries(binaries, started, architecture, target.glibc.get(architecture, 0), supplied)
     for warning in list(dict.fromkeys(warnings))[:_WARNINGS_MAX]:
         request.report(f"warning: {warning}")
 
 
 def pack_app_files(directory: Path, files: Sequence[str], toolchains: Sequence[Toolchain]) -> PackedApplication:
     """Pack an application's files with the runtimes and task variables of its toolchains."""
+    own = [name for name in files if not name.startswith(f"{RUNTIME_CHANGES}/")]
+    changes = [directory / RUNTIME_CHANGES] if len(own) < len(files) else []
     return pack_files(
         directory,
-        files,
-        _merge_runtimes(toolchains),
+        own,
+        {architecture: [*trees, *changes] for architecture, trees in _merge_runtimes(toolchains).items()},
         env={name: value for each in toolchains for name, value in each.task_env.items()},
         path=[name for each in toolchains for name in each.task_path],
     )

@@ -16,6 +16,7 @@ from swarmbus.features.applications.builders.binaries import select_binaries
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.runtime.host.executable_headers import read_elf_requirements
+from swarmbus.kit.runtime.package_prefix import PREFIX_DIRECTORY
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, walk_files
 from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY
 from swarmbus.operations.packages.conda_runtimes import CondaRecipe, CondaSelection
@@ -62,7 +63,7 @@ def copy_libraries(request: BuildRequest, names: Sequence[str], architecture: st
 
 def _list_missing(trees: Sequence[Path]) -> list[str]:
     missing: set[str] = set()
-    for tree in trees:
+    for tree in (each for each in trees if not (each / PREFIX_DIRECTORY).is_dir()):  # Listed packages are complete.
         binaries = select_binaries(tree, walk_files(tree)).values()
         needed = {name for each in binaries for name in read_elf_requirements(each)[1]}
         if "libstdc++.so.6" in needed:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,8 @@ APP_DIR: Final = "SWARMBUS_APP_DIR"
 """The variable that names the directory with the application's files, in a build and in a task."""
 PLACEHOLDER: Final = "unavailable-during-build"
 """Replaces each template in a variable, such as a reference to a secret, because only a node can expand it."""
+RUNTIME_CHANGES: Final = ".swarmbus-runtime"
+"""The directory in a build's output with the files that it added to the runtime, or changed there."""
 CREDENTIAL_NAME: Final = re.compile(r"(?i)token|auth(?!or)|passw|secret|key\b|_pat\b")
 """Matches part of the name of a variable or setting that gives access to a package registry."""
 
@@ -69,6 +72,8 @@ class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
     """The relative paths of other files that build commands can read, such as a tracked ``.env.production``."""
     command: str = ""
     """The application's own build command, or empty if it has none."""
+    packages: tuple[str, ...] = ()
+    """The conda packages that the application lists, such as ``ruby=3.3``."""
     env: Mapping[str, str] = field(default_factory=dict)
     """The application's variables, which build commands receive."""
     start_commands: Sequence[str] = ()
@@ -100,8 +105,8 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     runtimes: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     """Directories to ship alongside the application's files, by node architecture.
 
-    A node merges the directories of all languages into one, whose ``bin`` is on the PATH of tasks. They must not
-    contain the same file. If this is empty, the language doesn't restrict the architectures.
+    A node merges the directories of all languages into one, whose ``bin`` is on the PATH of tasks. Later files
+    replace earlier ones. If this is empty, the language doesn't restrict the architectures.
     """
     task_env: Mapping[str, str] = field(default_factory=dict)
     """Default variables for tasks, stored in the image. A service's own variables override them."""
@@ -115,6 +120,8 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     """Variables for build commands that don't affect the output, such as the location of a download cache."""
     secrets: tuple[str, ...] = ()
     """The variables in ``host_env`` that are credentials, whatever their names suggest."""
+    activate: Callable[[Path], AbstractContextManager[Toolchain]] | None = None
+    """Called with a build's directory. Provides a ``build_path`` and a ``host_env`` that last only for that build."""
     install_commands: tuple[BuildCommand, ...] = ()
     """Commands that run first."""
     build_commands: tuple[BuildCommand, ...] = ()

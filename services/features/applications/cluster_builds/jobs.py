@@ -35,6 +35,7 @@ class SourceJob(Job, frozen=True, kw_only=True):
     retry_command: str = ""
     build_only_files: tuple[str, ...] = ()
     command: str = ""
+    packages: tuple[str, ...] = ()
     env: dict[str, str] = {}
     start_commands: tuple[str, ...] = ()
     updates_runtimes: bool = False

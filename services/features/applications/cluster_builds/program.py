@@ -141,6 +141,7 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
         files=[name for name in files if name not in job.build_only_files],
         build_only_files=job.build_only_files,
         command=job.command,
+        packages=job.packages,
         env={name: value for name, value in job.env.items() if name not in channel.secrets},
         start_commands=job.start_commands,
         choose_architectures=lambda: TargetArchitectures(job.nodes, job.services, job.glibc),

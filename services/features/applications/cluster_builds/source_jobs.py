@@ -100,6 +100,7 @@ async def start_source_job(
         retry_command=format_retry_command(source.deploy_command or "swarmctl deploy"),
         build_only_files=tuple(request.build_only_files),
         command=request.command,
+        packages=request.packages,
         env=env,
         start_commands=tuple(request.start_commands),
         updates_runtimes=request.updates_runtimes,

@@ -16,17 +16,34 @@ class OtherLanguage(NamedTuple):
     """Glob patterns, relative to the application's directory."""
     programs: str
     """A regular expression for the executables that need the language."""
-    has_buildpack: bool = False
-    """Whether Heroku's builder for ``pack`` supports the language."""
 
 
+PROCFILE_EXAMPLES: Final = {
+    "Gemfile": (
+        "packages: ruby=3.3 c-compiler cxx-compiler make pkg-config",
+        "build: bundle install",
+        "web: bundle exec puma -e production -p $PORT",
+    ),
+    "composer.json": (
+        "packages: php=8",
+        "# Commit composer.phar, from https://getcomposer.org/download.",
+        "build: php composer.phar install --no-dev",
+        "web: PHP_CLI_SERVER_WORKERS=4 php -d display_errors=0 -d log_errors=1 -S 0.0.0.0:$PORT -t public",
+    ),
+    "pom.xml": (
+        "packages: openjdk=21 maven",
+        "build: mvn -B -DskipTests package",
+        "web: java -Dserver.port=$PORT -jar target/*.jar",
+    ),
+}
+"""The Procfile lines to suggest, by manifest."""
 _LANGUAGES: Final = (
-    OtherLanguage("PHP", ("composer.json", "index.php", "public/index.php"), "php|composer|heroku-php-.*", True),
-    OtherLanguage("Java", ("pom.xml", "build.gradle", "build.gradle.kts"), "java|mvnw?|gradlew?", True),
+    OtherLanguage("PHP", ("composer.json", "index.php", "public/index.php"), "php|composer|heroku-php-.*"),
+    OtherLanguage("Java", ("pom.xml", "build.gradle", "build.gradle.kts"), "java|mvnw?|gradlew?"),
     OtherLanguage("Rust", ("Cargo.toml",), "cargo|target/.*"),
-    OtherLanguage(".NET", ("*.csproj", "*.fsproj", "*.sln", "*.slnx"), "dotnet|bin/publish.*", True),
+    OtherLanguage(".NET", ("*.csproj", "*.fsproj", "*.sln", "*.slnx"), "dotnet|bin/publish.*"),
     OtherLanguage("Elixir", ("mix.exs",), "mix|elixir|_build/.*"),
-    OtherLanguage("Ruby", ("Gemfile", "config.ru"), "ruby|bundle|rails|rake|rackup|puma", True),
+    OtherLanguage("Ruby", ("Gemfile", "config.ru"), "ruby|bundle|rails|rake|rackup|puma"),
     OtherLanguage("Deno", ("deno.json", "deno.jsonc"), "deno"),
 )
 _SERVER_FILES: Final = (

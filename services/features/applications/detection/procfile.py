@@ -28,6 +28,14 @@ PROCFILE: Final = "Procfile"
 WEB: Final = "web"
 BUILD: Final = "build"
 """The line with this name is the build command, not a process."""
+PACKAGES: Final = "packages"
+"""The line with this name lists conda packages, unless it is a command. Up to version 0.4.0, it was always a process."""
+_PACKAGE_LIST: Final = re.compile(r"[a-z][\w.+-]*[<>=!~]+\d|-|\S*(?:::|://)")
+"""Matches a line that starts with a version or a channel."""
+_COMMAND: Final = re.compile(
+    r"""[$;&`"'(/]|\s[-|]|\w:\w|\.(?:py|[cm]?js|ts|sh|rb|php|jar)(?!\S)|^[A-Z_]+=|^(?:exec|env|sleep|npm|npx|bundle) """
+    r"|\s(?:run|start|serve|server|worker)(?!\S)"
+)
 _PROCFILE_HEADER: Final = "# The commands are in the Procfile, or are detected if there is none.\n"
 _DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
 _EXAMPLES: Final = """\
@@ -85,17 +93,38 @@ def read_procfile(text: str) -> dict[str, str]:
     return processes
 
 
+def read_procfile_lines(directory: Path) -> dict[str, str]:
+    """Return the lines of a directory's Procfile by name, or none without that file. Raises InvalidArgument."""
+    file = directory / PROCFILE
+    return read_procfile(read_user_file(file, "deploy")) if file.exists() else {}
+
+
 def read_build_command(directory: Path) -> str:
     """Return the build line of a directory's Procfile, or an empty string. Raises InvalidArgument."""
-    file = directory / PROCFILE
-    return read_procfile(read_user_file(file, "build")).get(BUILD, "") if file.exists() else ""
+    return read_procfile_lines(directory).get(BUILD, "")
+
+
+def read_packages(directory: Path, commands: Sequence[str] = ()) -> tuple[str, ...]:
+    """Return the packages that a directory's Procfile lists, unless that line is among the services' ``commands``."""
+    line = read_procfile_lines(directory).get(PACKAGES, "")
+    text = re.split(r"(?:^|\s)#", line)[0]
+    is_command = line in commands or (_COMMAND.search(text) and not _PACKAGE_LIST.match(text))
+    return () if is_command else tuple(text.split())
+
+
+def find_packages_process(directory: Path, deployed: Iterable[ServiceSpec]) -> dict[str, str]:
+    """Return the ``packages`` line as a process, if a deployed process of that name runs the same program."""
+    line = read_procfile_lines(directory).get(PACKAGES)
+    for each in (spec.task.container for spec in deployed if spec.annotations.name.endswith(f"_{PACKAGES}")):
+        if line and (extract_shell_line((*each.command, *each.args)) or "").split()[:1] == line.split()[:1]:
+            return {PACKAGES: line}
+    return {}
 
 
 def read_procfile_processes(directory: Path) -> dict[str, str]:
     """Return the commands of a directory's processes, which are empty without a Procfile. Raises InvalidArgument."""
-    file = directory / PROCFILE
-    lines = read_procfile(read_user_file(file, "deploy")) if file.exists() else {}
-    return {name: line for name, line in lines.items() if name != BUILD}
+    settings = {BUILD, PACKAGES} if read_packages(directory) else {BUILD}
+    return {name: line for name, line in read_procfile_lines(directory).items() if name not in settings}
 
 
 def parse_procfile_command(line: str, directory: Path | None = None) -> tuple[str, ...]:
@@ -130,7 +159,7 @@ def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]
     If no Procfile defines a process, the command is detected.
     """
     processes = read_procfile_processes(directory)
-    line = processes.get(process_type)
+    line = (read_procfile_lines(directory) if process_type == PACKAGES else processes).get(process_type)
     if not processes and (detected := detect_start_command(directory)) and detected.process == process_type:
         line = detected.line
     return () if line is None else parse_procfile_command(line, directory)
@@ -144,6 +173,8 @@ def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> l
         for name in processes
         if name.lower() in effects and name not in effects
     ]
+    if PACKAGES in processes:
+        found.append(f"{PACKAGES}: this line runs as a process; to list conda packages, use only NAME or NAME=VERSION")
     for name, line in processes.items():
         first = next((token for token in _WORD.findall(line) if "=" not in token and token != "exec"), "")
         if first and "/" not in first and (directory / first).is_file() and which(first) is None:

@@ -225,6 +225,7 @@ def _strip_node_details(node: Node) -> Node:
         NodeCapability.CONFINEMENT,
         NodeCapability.TASK_FIREWALL,
         NodeCapability.RUNTIMES,
+        NodeCapability.APP_PACKAGES,
         NodeCapability.SECRET_VARIABLES,
         NodeCapability.LEASES,
         NodeCapability.STORED_OPERATIONS,

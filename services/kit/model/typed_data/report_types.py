@@ -32,6 +32,8 @@ class NodeCapability(StrEnum):
     """The node can confine native processes."""
     RUNTIMES = "Image/runtimes"
     """The node can install runtime images."""
+    APP_PACKAGES = "Image/packages"
+    """The node can run the conda packages in an application's image."""
     TASK_FIREWALL = "Firewall/task-ports"
     """The node blocks direct connections to the ports of its tasks."""
     RESTORE_TESTS = "RestoreTest/original"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from swarmbus.features.applications.builders.build_step import build_environment
+from swarmbus.features.applications.builders.build_step import activate_toolchains, build_environment
+from swarmbus.features.applications.builders.conda import prepare_conda
 from swarmbus.features.applications.builders.python.django import find_manage_script
 from swarmbus.features.applications.builders.python.toolchain import prepare_python
 from swarmbus.features.applications.builders.source_files import copy_files
@@ -25,10 +26,11 @@ def open_settings_probe(request: BuildRequest, arguments: Sequence[str]) -> Iter
         yield lambda _: None
         return
     argv = (str(toolchain.build_path[0] / "python"), *arguments)
-    with TemporaryDirectory(prefix="swarmbus-settings-", ignore_cleanup_errors=True) as home:
+    with TemporaryDirectory(prefix="swarmbus-settings-", ignore_cleanup_errors=True) as home, ExitStack() as stack:
         copy = Path(home, "app").resolve()
         copy_files(request.directory, request.files, copy)
-        own = build_environment([toolchain], {**toolchain.build_env, **request.env}, copy, home)
+        active = stack.enter_context(activate_toolchains([toolchain, *filter(None, [prepare_conda(request)])], copy))
+        own = build_environment(active, {**toolchain.build_env, **request.env}, copy, home)
 
         def probe(trial: Mapping[str, str]) -> bytes:
             if request.canceled.is_set():

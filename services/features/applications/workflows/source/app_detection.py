@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -16,8 +16,21 @@ from swarmbus.features.applications.detection.detection import list_nested_appli
 from swarmbus.features.applications.detection.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
 from swarmbus.features.applications.detection.go import GO_MOD
 from swarmbus.features.applications.detection.node import PACKAGE_JSON
-from swarmbus.features.applications.detection.other_languages import OtherLanguage, find_other_language
-from swarmbus.features.applications.detection.procfile import PROCFILE, WEB, read_build_command, read_procfile_processes
+from swarmbus.features.applications.detection.other_languages import (
+    PROCFILE_EXAMPLES,
+    OtherLanguage,
+    find_other_language,
+)
+from swarmbus.features.applications.detection.procfile import (
+    BUILD,
+    PACKAGES,
+    PROCFILE,
+    WEB,
+    read_build_command,
+    read_packages,
+    read_procfile_lines,
+    read_procfile_processes,
+)
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES, find_supplied_servers
 from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files, list_parents
 from swarmbus.features.applications.detection.static_site import MKDOCS, SERVE
@@ -57,7 +70,8 @@ def read_app_definition(directory: Path) -> AppDefinition | None:
     if found := read_own_stack_file(directory):
         return AppDefinition(*found, {})
     if processes := read_procfile_processes(directory):
-        return AppDefinition(PROCFILE, "", processes)
+        notes = _note_missing_packages(directory)
+        return AppDefinition(PROCFILE, "", processes, notes, detection=notes)
     for each in directory.iterdir():
         if each.name != PROCFILE and each.name.lower() in _MISSPELLED_PROCFILES:
             raise InvalidArgument.at(each.name, f"must be named {PROCFILE}", hint=f"run `mv {each.name} {PROCFILE}`")
@@ -68,6 +82,8 @@ def needs_other_language(directory: Path, processes: Mapping[str, str]) -> bool:
     """Return whether a Procfile runs code that neither a toolchain nor the Procfile's own build line prepares."""
     if (other := find_other_language(directory)) is None or read_build_command(directory):
         return False
+    if PACKAGES not in processes and read_packages(directory):
+        return False
     tokens = list_command_tokens(directory, processes.values())
     if any(
         os.path.isfile(directory / each) and read_binary_platform(directory / each)
@@ -75,7 +91,7 @@ def needs_other_language(directory: Path, processes: Mapping[str, str]) -> bool:
         if not each.startswith(("/", "../"))
     ):
         return False
-    if any(re.fullmatch(f"(?:.*/)?(?:{other[0].programs})", each) for each in tokens):
+    if _runs_language(other[0], tokens):
         return True
     is_claimed = any((directory / name).exists() for name in (*DEPENDENCY_FILES, GO_MOD, PACKAGE_JSON))
     return not is_claimed and not any(SERVE in line for line in processes.values())
@@ -132,24 +148,34 @@ def _build_other_language_error(
     directory: Path, language: OtherLanguage, manifest: str, no_docker: str
 ) -> InvalidArgument:
     """Return the error for a language that isn't built. ``no_docker`` is empty if there is no Dockerfile."""
-    name = default_stack_name(directory) or "app"
-    reason = f"this is a {language.name} application, and swarmctl builds only Python, Node.js, Go, and static sites"
-    lines = [
-        f"add a {DOCKERFILE}, or build an image with Railpack (https://railpack.com) and run it on nodes with Docker:",
-        "  docker run --rm --privileged -d --name buildkit moby/buildkit",
-        f"  BUILDKIT_HOST=docker-container://buildkit railpack build --name {name} .",
-        f"  swarmctl service create --name {name} --env PORT={DEFAULT_PORT} --publish {DEFAULT_PORT}:{DEFAULT_PORT} "
-        f'"$(swarmctl image push {name})"',
-    ]
-    if language.has_buildpack:
-        lines.append(f"instead of the first two commands, you can run `pack build {name} --builder heroku/builder:24`")
+    reason = f"this is a {language.name} application, so its {PROCFILE} must specify its packages and commands"
     if no_docker:
         reason += f"; its {DOCKERFILE} cannot be used, because {no_docker}"
-        lines = ["install Docker on this computer and on the nodes"]
-    lines.append(
-        f"to build it yourself and run it without a container, give a {PROCFILE} a `build:` and a `{WEB}:` line"
-    )
-    return InvalidArgument.at(manifest, reason, hint="\n    ".join(lines))
+    other = "install Docker on this computer and on the nodes" if no_docker else f"add a {DOCKERFILE}"
+    return InvalidArgument.at(manifest, reason, hint=f"{_suggest_procfile_lines(directory, manifest)}\n    or, {other}")
+
+
+def _suggest_procfile_lines(directory: Path, manifest: str) -> str:
+    # The programs that Heroku's buildpacks add, such as heroku-php-apache2, aren't available.
+    present = {name for name, line in read_procfile_lines(directory).items() if "heroku-php-" not in line}
+    example = PROCFILE_EXAMPLES.get(manifest, ("packages: CONDA-FORGE-PACKAGE...", "build: COMMAND", "web: COMMAND"))
+    present |= {"#"} if BUILD in present else set()
+    lines = "".join(f"\n      {each}" for each in example if re.split("[: ]", each)[0] not in present)
+    return f"put these lines in the {PROCFILE}, replacing any with the same name:{lines}"
+
+
+def _note_missing_packages(directory: Path) -> tuple[str, ...]:
+    """Return a note if a Procfile runs a language that it doesn't list. That works if the hosts have the language."""
+    lines, other = read_procfile_lines(directory), find_other_language(directory)
+    if other is None or other[1] not in PROCFILE_EXAMPLES or PACKAGES in lines:
+        return ()
+    if not _runs_language(other[0], list_command_tokens(directory, lines.values())):
+        return ()
+    return (f"note: unless the hosts have {other[0].name}, {_suggest_procfile_lines(directory, other[1])}",)
+
+
+def _runs_language(language: OtherLanguage, tokens: Iterable[str]) -> bool:
+    return any(re.fullmatch(f"(?:.*/)?(?:{language.programs})", each) for each in tokens)
 
 
 def _build_missing_requirements_error(directory: Path, framework: str) -> InvalidArgument:

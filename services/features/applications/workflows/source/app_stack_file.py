@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.manifests.unsupported import warn_about_unsupported_manifests
-from swarmbus.features.applications.detection.procfile import render_stack_file
+from swarmbus.features.applications.detection.procfile import PROCFILE, find_packages_process, render_stack_file
 from swarmbus.features.applications.workflows.data.persistent_paths import add_persistent_paths
 from swarmbus.features.applications.workflows.source.app_detection import (
     AppDefinition,
@@ -70,6 +70,8 @@ async def find_stack_file(
         context.output.print_to_stderr(warning)
     name = name or require_stack_name(directory)
     existing = () if is_offline else await list_stack_services(context, name)
+    if retained := await asyncio.to_thread(find_packages_process, directory, [each.spec for each in existing]):
+        found = AppDefinition(PROCFILE, "", {**(found.programs if found else {}), **retained})
     # A Procfile that already runs as native processes keeps doing so, because the nodes may have its language.
     is_native = any(each.spec.task.driver == "process" and is_app_process(each.spec) for each in existing)
     if is_offline:
@@ -86,6 +88,7 @@ async def find_stack_file(
         again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
         with hints_for_app(name, again):
             found = await asyncio.to_thread(detect_app_definition, directory, no_docker, has_packages=has_packages)
+        found = found._replace(programs={**found.programs, **retained})
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
         stored = await fetch_variables(context.client, name)

@@ -7,6 +7,8 @@ import json
 from collections.abc import Mapping
 from importlib.resources import files
 
+from msgspec.structs import replace
+
 from swarmbus.features.applications.builders.python.django import find_manage_script
 from swarmbus.features.applications.builders.python.settings_probe import Probe, open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest
@@ -18,6 +20,7 @@ from swarmbus.features.applications.core.setup.django_needs import TRIAL_HOST, o
 from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.applications.detection.command_tokens import list_command_lines
 from swarmbus.features.applications.detection.needs.model import AppNeeds
+from swarmbus.features.applications.detection.procfile import find_packages_process
 from swarmbus.features.applications.detection.source_tree import find_source_files
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
 from swarmbus.features.releases.interface.deploying import DeployOptions
@@ -78,7 +81,9 @@ async def fetch_django_needs(
                 await job.send(line)
                 outputs[line] = (await job.read(ProbeOutput)).output
 
-    async with open_request(context, source, report) as request:
+    async with open_request(context, source, report) as opened:
+        is_process = not build.packages and await asyncio.to_thread(find_packages_process, build.folder, file.services)
+        request = replace(opened, packages=()) if is_process else opened
         if request.is_set("DISABLE_COLLECTSTATIC") or await asyncio.to_thread(find_manage_script, request) is None:
             return declared
         # The build that follows reports why it runs where it does.
