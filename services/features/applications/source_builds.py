@@ -16,6 +16,7 @@ from swarmbus.features.applications.builders.architectures import (
 from swarmbus.features.applications.builders.build_step import select_credentials
 from swarmbus.features.applications.builders.image_build import build_app_image
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
+from swarmbus.features.applications.cluster_builds.dockerfile.client import build_dockerfile
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import (
@@ -129,4 +130,6 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
         )
 
 
-PART = SourceBuildsPart(warn_about_files=_warn_about_files, package_directory=_package_directory)
+PART = SourceBuildsPart(
+    warn_about_files=_warn_about_files, package_directory=_package_directory, build_dockerfile=build_dockerfile
+)

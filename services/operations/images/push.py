@@ -150,9 +150,10 @@ async def choose_push_stack(context: Context, image: str) -> str:
     return names[0]
 
 
-async def push_image(
-    context: Context, image: str, *names: str, stack: str = ""
-) -> tuple[tuple[str, ...], RegistryImage]:
+PushedImage = tuple[tuple[str, ...], RegistryImage]
+
+
+async def push_image(context: Context, image: str, *names: str, stack: str = "") -> PushedImage:
     """Push an image to the cluster. Return the cluster's reference for each of its names, and the resolved image.
 
     If ``stack`` is given, the image belongs to that stack. Raises a SwarmError.

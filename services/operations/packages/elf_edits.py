@@ -75,6 +75,18 @@ def add_library_path(executable: Path) -> None:
     executable.write_bytes(content)
 
 
+def replace_library_path(executable: Path, directories: str) -> None:
+    """Replace an executable's search path, unless the old one is too short to overwrite."""
+    content, path = bytearray(executable.read_bytes()), directories.encode() + b"\0"
+    sections = _read_sections(content)
+    if (dynamic := sections.get(b".dynamic")) and (strings := sections.get(b".dynstr")):
+        entries = struct.iter_unpack("<QQ", content[dynamic.start : dynamic.end])
+        for start in (strings.start + offset for tag, offset in entries if tag in {_DT_RPATH, _DT_RUNPATH}):
+            if content.index(0, start) - start >= len(path):
+                content[start : start + len(path)] = path
+        executable.write_bytes(content)
+
+
 def _read_sections(content: bytearray) -> dict[bytes, _Section]:
     if not content.startswith(_MAGIC):
         return {}

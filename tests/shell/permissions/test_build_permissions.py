@@ -12,17 +12,19 @@ from swarmbus.dispatcher.core.permissions.check import PermissionCheck, authoriz
 from swarmbus.features.applications.cluster_builds import messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds
 from swarmbus.features.applications.cluster_builds.coordinator import BuildCoordinator
+from swarmbus.features.applications.cluster_builds.dockerfile.permission import create_grant_spec
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.exec import Attach, ForwardPort, OpenExec, ReadFiles, RunCommand, WriteFiles
+from swarmbus.kit.messages.extensions import CREATE_RESOURCE, CreateResourceRequest
 from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
-from swarmbus.kit.model.objects import Object, Secret, Service
+from swarmbus.kit.model.objects import Object, Resource, Secret, Service
 from swarmbus.kit.model.objects_part import list_system_secret_types
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import SecretSpec
-from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, is_root_build
 from tests.support.components.user_requests import (
     CLUSTER,
     OPERATOR,
@@ -99,6 +101,25 @@ def test_denied_build_stores_nothing(user: User, needs: dict[str, Any]) -> None:
 def test_build_caches_differ_by_stack_and_trust() -> None:
     started = (start_build(ADMIN), start_build(ADMIN, is_trusted=True), start_build(ADMIN, stack="shop"))
     assert len({each.service.spec.task.driver_options[BUILD_OPTION] for each in started}) == 3
+
+
+def test_dockerfile_build_needs_grant_for_its_stack_and_has_own_caches() -> None:
+    grant, kind = Resource(id="grant", spec=create_grant_spec("site")), messages.BuildKind.DOCKERFILE
+    for user, stack in ((ADMIN, "prod"), (OPERATOR, "Site")):
+        with pytest.raises(PermissionDenied, match=f"swarmctl app allow-dockerfile {stack}"):
+            Builds(grant).start(user, stack, kind=kind)
+    with pytest.raises(PermissionDenied):
+        Builds().request(OPERATOR, CREATE_RESOURCE, CreateResourceRequest(spec=grant.spec))
+    tasks = []
+    for user, needs in (
+        (SITE_OPERATOR, {}),
+        (SITE_OPERATOR, {"kind": kind}),
+        (ADMIN, {"kind": kind, "is_trusted": True}),
+    ):
+        (builds := Builds(grant)).start(user, **needs)
+        tasks.append(builds.service.spec.task)
+    assert list(map(is_root_build, tasks)) == [False, True, True]
+    assert len({each.driver_options[BUILD_OPTION] for each in tasks}) == 3
 
 
 def test_build_accepts_longest_stack_name() -> None:

@@ -13,6 +13,7 @@ import io
 import json
 import random
 import secrets
+import ssl
 import tarfile
 import threading
 import time
@@ -111,8 +112,12 @@ class Registry:
         self._pushed[f"{name.partition(':')[0]}:{_digest(manifest)}"] = manifest
         return f"{self.address}/{name}"
 
-    def start(self) -> None:
-        """Start serving."""
+    def start(self, certificate: Path | None = None) -> None:
+        """Start serving, with TLS if a file with a certificate and its key is given."""
+        if certificate is not None:
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            tls.load_cert_chain(certificate)
+            self._server.socket = tls.wrap_socket(self._server.socket, server_side=True)
         self._thread.start()
 
     def stop(self) -> None:

@@ -350,7 +350,7 @@ def test_dockerfile_takes_precedence_only_when_docker_is_available(tmp_path: Pat
     (web,) = file.services
     assert (web.task.driver, web.task.container.env) == ("docker", ("PORT=3000",))
     assert web.endpoint.ports[0].target_port == 3000
-    assert file.builds["shop_web"].options == (str(tmp_path),)
+    assert file.builds["shop_web"].dockerfile.list_docker_args() == (str(tmp_path),)
 
 
 @pytest.mark.parametrize(

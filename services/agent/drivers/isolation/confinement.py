@@ -180,7 +180,12 @@ def _build_temporary_directory_args(bundle: TaskBundle, disk: Path) -> Iterator[
         yield from (*parent_directory_args(path), *source, str(path))
     if is_build:
         yield from ("--bind", str(disk / "cache"), CACHE_DIR, "--bind", str(disk / "build"), SCRATCH_DIR)
-        if not is_root_build(bundle.spec.task):
+        if is_root_build(bundle.spec.task):
+            # buildah writes to these paths, and needs a read-only /dev, which it fails to remount in a user namespace.
+            for path in map(Path, ("/run/lock", "/var/cache/containers", "/var/lib/containers")):
+                yield from (*parent_directory_args(path), "--perms", "1777", "--tmpfs", str(path))
+            yield from ("--remount-ro", "/dev")
+        else:
             yield from ("--remount-ro", "/proc")  # The build must not lower its OOM score.
 
 

@@ -23,6 +23,7 @@ from msgspec import Struct
 from swarmbus.agent.drivers.api import Command, ExecSession, Failed, TaskGone, UsageSource
 from swarmbus.agent.drivers.isolation.program_options import supports_option
 from swarmbus.agent.drivers.isolation.sandbox import OWNER, build_enter_sandbox_command, open_owning_user_namespace
+from swarmbus.agent.drivers.isolation.user_namespace import build_enter_user_namespace_args, create_user_namespace
 from swarmbus.agent.taskd import launch
 from swarmbus.agent.taskd.processes import find_descendant_pids, read_proc_stat, sandbox_main_pid
 from swarmbus.agent.taskd.records import TaskSpec, User
@@ -47,7 +48,7 @@ class _ExecLaunchSettings(Struct, frozen=True, kw_only=True):
     is_sandboxed: bool
     """Whether the command enters a sandbox."""
     owner: int | None = None
-    """An open file descriptor that is passed to the command so that it can enter the sandbox without root."""
+    """The descriptor of a user namespace that the command enters."""
 
 
 class _TaskPidRecord(msgspec.Struct, frozen=True):
@@ -67,11 +68,12 @@ def read_task_processes(task_dir: Path) -> UsageSource:
 
 
 async def exec_in_running_task(
-    spec: TaskSpec, task_dir: Path, command: Command, capabilities: Iterable[str] = ()
+    spec: TaskSpec, task_dir: Path, command: Command, capabilities: Iterable[str] = (), *, as_mapped_root: bool = False
 ) -> ExecSession:
     """Start a command alongside a task, in its sandbox if it has one. Raises Failed or TaskGone.
 
-    ``capabilities`` apply to a task that runs as root in a sandbox.
+    ``capabilities`` apply to a task that runs as root in a sandbox. With ``as_mapped_root``, the command of a confined
+    task runs in a new user namespace, in which the task's user is root.
     """
     source = read_task_processes(task_dir)
     try:
@@ -97,9 +99,14 @@ async def exec_in_running_task(
             owner = open_owning_user_namespace(inside)
         except (FileNotFoundError, ProcessLookupError):
             raise TaskGone("cannot run the command: the task has exited") from None
+    switch_user = _build_privilege_drop_args(spec)
+    if as_mapped_root:
+        assert spec.user is not None, "a confined task has its own user"
+        owner = await create_user_namespace(spec.user)
+        switch_user = (*build_enter_user_namespace_args(), *_build_privilege_drop_args())
     start = _ExecLaunchSettings(
         steps=tuple(_build_shell_setup_steps(spec, groups, "/" if enter else command.dir or spec.directory)),
-        wrapper_args=(*launch.ulimit_args(spec), *spec.network, *enter, *_build_privilege_drop_args(spec)),
+        wrapper_args=(*launch.ulimit_args(spec), *spec.network, *enter, *switch_user),
         env=environment,
         user=spec.user,
         is_sandboxed=bool(enter),

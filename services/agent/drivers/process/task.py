@@ -77,6 +77,7 @@ from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
+from swarmbus.kit.model.workloads.build_tasks import is_root_build
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.runtime_images import is_runtime_image
 from swarmbus.kit.runtime.files import make_directory, write_atomic
@@ -331,8 +332,9 @@ class ProcessController:
             raise api.TaskGone("the task has exited")
         capabilities = effective_capabilities(self._require_bundle().container)
         spec = self._build_taskd_spec(prepared)
-        if is_confined(self._require_bundle().spec.task):
+        if is_confined(task := self._require_bundle().spec.task):
             command = confine_exec_command(spec, command)
+            return await exec_in_running_task(spec, self._task_dir, command, as_mapped_root=is_root_build(task))
         return await exec_in_running_task(spec, self._task_dir, command, capabilities)
 
     async def start_preflight_command(self, *arguments: str) -> api.ExecSession:

@@ -12,7 +12,13 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds, read_claim
-from swarmbus.features.applications.cluster_builds.messages import EXPORT_COMMAND, PROGRAM_COMMAND, BuildNeeds
+from swarmbus.features.applications.cluster_builds.dockerfile.permission import check_dockerfiles_allowed
+from swarmbus.features.applications.cluster_builds.messages import (
+    EXPORT_COMMAND,
+    PROGRAM_COMMAND,
+    BuildKind,
+    BuildNeeds,
+)
 from swarmbus.features.applications.objects import BUILD_LABEL
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import Act, Measure, RunCommand
@@ -37,6 +43,8 @@ _ALLOWED_ACTS: Final = tuple(RunCommand(argv=each, input=True) for each in (PROG
 def authorize_build(state: StoreState, user: User | None, needs: BuildNeeds) -> BuildNeeds:
     """Return the needs that determine the node and the cache, or raise an error. ``user`` is None for an admin."""
     _validate(needs)
+    if needs.kind is BuildKind.DOCKERFILE and (user is None or _may_build(user, needs.stack)):
+        check_dockerfiles_allowed(state, needs.stack)
     if user is None:
         # A confined application can be closed to operators too, who then must not supply its cache.
         own = (x for x in Protection(state).services if get_stack_name(x) == needs.stack and is_app_process(x.spec))

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
+from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
 from swarmbus.features.applications.objects import BUILD_LABEL
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NetworkId, NodeId
@@ -17,7 +17,7 @@ from swarmbus.kit.model.objects import Network, Service, get_stack_name
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.build_tasks import as_build_task
+from swarmbus.kit.model.workloads.build_tasks import BuildTrust, as_build_task
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND, ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
@@ -76,7 +76,10 @@ def create_build_spec(
         placement=specs.Placement(constraints=(f"node.id=={claim.node_id}",)),
         networks=(specs.NetworkAttachmentConfig(target=network),),
     )
-    task = as_build_task(task, needs.stack, "trusted" if needs.is_trusted else "confined", needs.memory)
+    trust: BuildTrust = "trusted" if needs.is_trusted else "confined"
+    if needs.kind is BuildKind.DOCKERFILE:
+        trust = "trusted-root" if needs.is_trusted else "root"
+    task = as_build_task(task, needs.stack, trust, needs.memory)
     name = f"{needs.stack[:48]}_build-{unique[:8]}"
     labels = {STACK_LABEL: needs.stack, ONE_OFF_LABEL: name, BUILD_LABEL: msgspec.json.encode(claim).decode()}
     # A service without the expiry label would make a preview environment permanent.

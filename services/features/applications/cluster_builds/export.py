@@ -22,6 +22,11 @@ def offer_image(image_id: str, archive: IO[bytes]) -> None:
     link.symlink_to(f"/proc/{os.getpid()}/fd/{archive.fileno()}")
 
 
+def offer_image_file(image_id: str, archive: Path) -> None:
+    """Offer an archive by its path, because a command can't read the open files of another user namespace."""
+    _get_link(image_id).symlink_to(archive)
+
+
 def export_image() -> None:
     """Write an offered image to standard output. Standard input has its ID, and then the digests of layers to omit."""
     image_id, *held = sys.stdin.read().split() or [""]

@@ -52,6 +52,17 @@ class SourceJob(Job, frozen=True, kw_only=True):
     """
 
 
+class DockerfileJob(Job, frozen=True, kw_only=True):
+    """Builds a Dockerfile. The source is its context, without the ignored files."""
+
+    dockerfile: str
+    """The file's text."""
+    target: str = ""
+    args: dict[str, str] = {}
+    labels: dict[str, str] = {}
+    pull: bool = False
+
+
 class LogLine(Struct, frozen=True, tag=True):
     text: str
     is_output: bool = False

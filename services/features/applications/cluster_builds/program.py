@@ -19,12 +19,14 @@ from swarmbus.features.applications.builders.architectures import TargetArchitec
 from swarmbus.features.applications.builders.image_build import build_app_image
 from swarmbus.features.applications.builders.python.settings_probe import open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
-from swarmbus.features.applications.cluster_builds.export import offer_image
+from swarmbus.features.applications.cluster_builds.dockerfile import buildah
+from swarmbus.features.applications.cluster_builds.export import offer_image, offer_image_file
 from swarmbus.features.applications.cluster_builds.jobs import (
     EVENT_BYTES_MAX,
     VERSION,
     BuildEvent,
     BuildFailure,
+    DockerfileJob,
     LogLine,
     ProbeOutput,
     SourceJob,
@@ -39,6 +41,7 @@ from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
 
 _TEXT_LENGTH_MAX: Final = 64 << 10
 _LIMIT_CHECK_S: Final = 0.75
@@ -92,7 +95,11 @@ def main(cache: str = CACHE_DIR) -> int:
                 os.makedirs(os.environ[variable], exist_ok=True)
             channel.secrets = _read_secrets(job.secrets)
             directory = Path("source").absolute()
-            _run_job(job, directory, _receive_source(channel.input, job.source_bytes, directory), channel, resources)
+            files = _receive_source(channel.input, job.source_bytes, directory)
+            if isinstance(job, DockerfileJob):
+                _run_dockerfile_job(job, directory, channel)
+            else:
+                _run_job(job, directory, files, channel, resources)
         except SwarmError as error:
             channel.fail(error)
         except OSError as error:
@@ -102,9 +109,10 @@ def main(cache: str = CACHE_DIR) -> int:
     return 0
 
 
-def _read_job(stream: IO[bytes]) -> SourceJob:
+def _read_job(stream: IO[bytes]) -> SourceJob | DockerfileJob:
+    job: SourceJob | DockerfileJob | None
     try:
-        job = msgspec.json.decode(stream.readline(), type=SourceJob)
+        job = msgspec.json.decode(stream.readline(), type=SourceJob | DockerfileJob)
     except msgspec.DecodeError:
         job = None
     if job is None or job.version > VERSION:
@@ -131,6 +139,14 @@ def _receive_source(stream: IO[bytes], size: int, directory: Path) -> list[str]:
                 raise Unavailable("the upload of the source was interrupted")
         archive.seek(0)
         return extract_source(archive, directory)
+
+
+def _run_dockerfile_job(job: DockerfileJob, directory: Path, channel: _Channel) -> None:
+    request = RuntimeRequest(cache=get_cache_directory(), clock=SystemClock(), report=channel.report)
+    with limit_task_cache(request.cache, Path.home()):
+        archive, result = buildah.build_image(job, directory, request, partial(channel.report, is_output=True))
+    offer_image_file(result.image_id, archive)
+    channel.send(result)
 
 
 def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Channel, resources: ExitStack) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart, list_stopped_processes
 from swarmbus.features.releases.workflows.planning.build import (
+    DockerfileBuild,
     ImageArchive,
     NodeImage,
     PackagedApp,
@@ -26,6 +27,7 @@ from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 __all__ = [
     "DatabaseSetupPlan",
     "DeploymentPlan",
+    "DockerfileBuild",
     "ImageArchive",
     "NodeImage",
     "PackagedApp",

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.specs import TaskSpec
 
+BuildTrust = Literal["confined", "trusted", "root", "trusted-root"]
 BUILD_OPTION: Final = "build_cache"
 """The option's value names the task's cache, as ``STACK.TRUST``."""
 CACHE_DIR: Final = "/cache"
@@ -24,9 +25,7 @@ BUILD_REQUIREMENTS: Final = (
 )
 
 
-def as_build_task(
-    task: TaskSpec, stack: str, trust: Literal["confined", "trusted", "root"], memory_bytes: int
-) -> TaskSpec:
+def as_build_task(task: TaskSpec, stack: str, trust: BuildTrust, memory_bytes: int) -> TaskSpec:
     """Mark a native process as a build. It must be confined, and have an overlay network."""
     resources = replace(task.resources, limits=replace(task.resources.limits, memory_bytes=memory_bytes))
     return replace(task, driver_options={**task.driver_options, BUILD_OPTION: f"{stack}.{trust}"}, resources=resources)
@@ -38,7 +37,7 @@ def is_build_task(task: TaskSpec) -> bool:
 
 def is_root_build(task: TaskSpec) -> bool:
     """Return whether a build's commands run as the root of a user namespace, which Dockerfiles need."""
-    return task.driver_options.get(BUILD_OPTION, "").endswith(".root")
+    return task.driver_options.get(BUILD_OPTION, "").endswith((".root", ".trusted-root"))
 
 
 def get_cache_stack(cache: str) -> str:

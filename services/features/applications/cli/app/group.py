@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.cli.app import domain, files, info, processes, promote, share
+from swarmbus.features.applications.cli.app import allow_dockerfile, domain, files, info, processes, promote, share
 
 COMMANDS = (
     *info.COMMANDS,
@@ -10,5 +10,6 @@ COMMANDS = (
     *domain.COMMANDS,
     *promote.COMMANDS,
     *share.COMMANDS,
+    *allow_dockerfile.COMMANDS,
     *files.COMMANDS,
 )

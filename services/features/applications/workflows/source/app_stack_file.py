@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from shutil import which
 
@@ -55,9 +56,17 @@ from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import fetch_variables, with_used_variables
 from swarmbus.spec.stack.file import StackFile
 
+_NO_LOCAL_DOCKER = "the docker command is not installed on this computer, and --build cluster is not set"
+
 
 async def find_stack_file(
-    context: Context, directory: Path, name: str, *, is_offline: bool = False, is_preview: bool = False
+    context: Context,
+    directory: Path,
+    name: str,
+    *,
+    is_offline: bool = False,
+    is_preview: bool = False,
+    build: str = "auto",
 ) -> AppDefinition:
     """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file.
 
@@ -87,7 +96,13 @@ async def find_stack_file(
         has_packages = bool(env.get(PYTHON_PACKAGE_CHANGES, "").strip())
         again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
         with hints_for_app(name, again):
-            found = await asyncio.to_thread(detect_app_definition, directory, no_docker, has_packages=has_packages)
+            detect = partial(asyncio.to_thread, detect_app_definition, directory, has_packages=has_packages)
+            try:
+                found = await detect("" if no_docker == _NO_LOCAL_DOCKER and "cluster" in build else no_docker)
+            except InvalidArgument:
+                if no_docker != _NO_LOCAL_DOCKER or build != "auto":
+                    raise
+                found = await detect("")  # The application can't run natively, but a node can build its Dockerfile.
         found = found._replace(programs={**found.programs, **retained})
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
@@ -133,7 +148,7 @@ async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> s
         return "the application already runs as a native process" if "process" in drivers else ""
     if not any("docker" in node.description.drivers for node in await context.client.nodes.list(stale=True)):
         return "no node runs Docker"
-    return "" if await asyncio.to_thread(which, "docker") else "the docker command is not installed on this computer"
+    return "" if await asyncio.to_thread(which, "docker") else _NO_LOCAL_DOCKER
 
 
 async def apply_app_manifest(

@@ -169,7 +169,9 @@ async def _load_app(
     if sources:
         found = AppDefinition(", ".join(map(str, files)), "", {})
     else:
-        found = await find_stack_file(context, directory, options.name, is_preview=options.ttl is not None)
+        found = await find_stack_file(
+            context, directory, options.name, is_preview=options.ttl is not None, build=options.build
+        )
         sources = [(str(directory / found.file), found.text)]
     is_new = found.detection and await select_new_notices(
         context, options.name or default_stack_name(directory), found.detection

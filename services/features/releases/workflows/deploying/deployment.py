@@ -185,7 +185,7 @@ class Deployment:
             for line in format_access(plan, only_new=True):
                 note(line)
             services = await build_and_push(
-                context, file.builds, file.services, programs, self.observer.build_log, self.options
+                context, file.builds, file.services, programs, self.observer.build_log, options=self.options, logs=logs
             )
         file = replace(file, services=services)
         if file.builds or app is not None:

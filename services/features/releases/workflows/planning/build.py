@@ -1,4 +1,4 @@
-"""Handles ``build`` for a service without an image: builds it with the local docker and uploads it to the nodes.
+"""Handles ``build`` for a service without an image: builds it, and stores it in the cluster.
 
 For a native process, the files of the source directory are uploaded instead. A service that also specifies an image
 runs that image, which must be built and pushed separately.
@@ -13,6 +13,7 @@ from contextlib import (
     AsyncExitStack,
     asynccontextmanager,
 )
+from functools import partial
 from typing import IO, ClassVar, NamedTuple, Protocol, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
@@ -36,7 +37,7 @@ from swarmbus.operations.images import push
 from swarmbus.operations.images.docker_command import build_image
 from swarmbus.operations.images.platforms import choose_image_platform
 from swarmbus.operations.variables_record import AppVariables
-from swarmbus.spec.stack.build import ImageBuildOptions
+from swarmbus.spec.stack.build import DockerfileOptions, ImageBuildOptions
 from swarmbus.spec.stack.file import StackFile
 
 
@@ -101,6 +102,17 @@ class SourceBuild(NamedTuple):
         return self.scope.format_deploy_command(self.stack) if self.scope else ""
 
 
+class DockerfileBuild(NamedTuple):
+    source: DockerfileOptions
+    names: Sequence[str]
+    """The image's name for each service that runs it."""
+    owners: Sequence[ServiceSpec]
+    image_stack: str
+    """The stack whose part of the image store receives the image, or empty for the cluster's own store."""
+    options: DeployOptions
+    log: BuildLog
+
+
 REPORTED_UPLOAD_BYTES = 1_000_000
 """A smaller upload is too quick to report."""
 
@@ -140,6 +152,10 @@ class SourceBuildsPart(FeaturePart, frozen=True, kw_only=True):
 
     warn_about_files: Callable[[Context, Mapping[str, ImageBuildOptions], bool], Awaitable[None]]
     package_directory: Callable[[Context, SourceBuild], AbstractAsyncContextManager[PackagedApp]]
+    build_dockerfile: Callable[
+        [Context, DockerfileBuild, Callable[[], Awaitable[push.PushedImage]]], Awaitable[push.PushedImage]
+    ]
+    """Builds on a node, or calls its last argument to build with the local Docker."""
 
 
 async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool) -> None:
@@ -198,31 +214,33 @@ async def build_and_push(
     specs: Sequence[ServiceSpec],
     programs: Programs,
     log: TextIO | None,
+    *,
     options: DeployOptions,
+    logs: BuildLogs,
 ) -> tuple[ServiceSpec, ...]:
     """Build and upload each image once, and return the specs with the resulting images.
 
     ``builds`` is keyed by service name, and ``log`` receives Docker's output. Raises a SwarmError.
     """
-    users: dict[tuple[str, ...], list[str]] = {}
+    users: dict[DockerfileOptions, list[str]] = {}
     folders: dict[ImageBuildOptions, list[str]] = {}
     for service, build in builds.items():
-        if build.folder is None:
-            users.setdefault(build.options, []).append(service)
+        if build.dockerfile is not None:
+            users.setdefault(build.dockerfile, []).append(service)
         else:
             folders.setdefault(build, []).append(service)
     images: dict[str, tuple[str, RegistryImage]] = {}
     for key, services in folders.items():
         images |= dict.fromkeys(services, await _upload_app(context, programs[key], builds[services[0]].image))
-    for arguments, services in users.items():
+    for source, services in users.items():
         names = [builds[service].image for service in services]
         context.output.print_to_stderr(f"building {', '.join(names)}")
         owners = [each for each in specs if each.annotations.name in services]
-        platform = choose_image_platform(await context.client.nodes.list(stale=True), owners)
-        flags = [arg for name in names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
-        await build_image(names[0], *flags, *["--no-cache"] * options.no_cache, *arguments, output=log)
-        stack = specs[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
-        references, found = await push.push_image(context, *names, stack=stack)
+        stack = owners[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
+        with logs[builds[services[0]]] as own_log:
+            request = DockerfileBuild(source, names, owners, stack, options, own_log)
+            locally, parts = partial(_build_with_docker, context, request, log), load_parts(SourceBuildsPart)
+            references, found = await (parts[0].build_dockerfile(context, request, locally) if parts else locally())
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
 
     def with_pushed_image(spec: ServiceSpec) -> ServiceSpec:
@@ -232,6 +250,14 @@ async def build_and_push(
         return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
     return tuple(map(with_pushed_image, specs))
+
+
+async def _build_with_docker(context: Context, build: DockerfileBuild, output: TextIO | None) -> push.PushedImage:
+    platform = choose_image_platform(await context.client.nodes.list(stale=True), build.owners)
+    flags = [arg for name in build.names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
+    flags += ["--no-cache"] * build.options.no_cache
+    await build_image(build.names[0], *flags, *build.source.list_docker_args(), output=output)
+    return await push.push_image(context, *build.names, stack=build.image_stack)
 
 
 def pack_builds(file: StackFile, programs: Programs, logs: BuildLogs) -> list[BuildRecord]:

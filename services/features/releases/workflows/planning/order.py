@@ -134,7 +134,7 @@ def _find_backing_services(
 
     def identify_code(name: str) -> object:
         if (build := file.builds.get(name)) is not None:
-            return build.folder, build.options
+            return build.folder, build.dockerfile
         return split_image(specs[name].task.container.image)[0] or name
 
     app = {name for name in specs if identify_code(name) == identify_code(release)}

@@ -1,0 +1,1 @@
+"""Builds Dockerfiles on the cluster, with buildah."""

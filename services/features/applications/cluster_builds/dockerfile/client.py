@@ -1,0 +1,86 @@
+"""Builds a Dockerfile with the local Docker, or sends it to a node."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from swarmbus.features.applications.builders.build_step import select_credentials
+from swarmbus.features.applications.cluster_builds.client import start_job
+from swarmbus.features.applications.cluster_builds.dockerfile.context_files import list_context_files
+from swarmbus.features.applications.cluster_builds.jobs import BuildResult, DockerfileJob
+from swarmbus.features.applications.cluster_builds.location import run_where_possible
+from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
+from swarmbus.features.releases.interface.planning import DockerfileBuild
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.operations.context import Context
+from swarmbus.operations.images.platforms import list_eligible_nodes
+from swarmbus.operations.images.push import PushedImage, build_cluster_image_reference
+from swarmbus.spec.stack.build import DockerfileOptions
+from swarmbus.spec.text_files import read_user_file
+
+_RUN_FLAGS: Final = re.compile(r"(?im)^[ \t]*RUN((?:[\s\\]+--[^\s\\]+)+)")
+_UNSUPPORTED_FLAG: Final = re.compile(r"--(?:network=(?:host|none)|security=insecure|device|mount=\S*\btype=ssh)\b")
+"""Matches flags that would fail obscurely or have no effect. The task's confinement doesn't depend on this check."""
+
+
+async def build_dockerfile(
+    context: Context, build: DockerfileBuild, locally: Callable[[], Awaitable[PushedImage]]
+) -> PushedImage:
+    def report(text: str) -> None:
+        build.log.add(text)
+        context.output.print_to_stderr(text)
+
+    build.log.secrets += select_credentials(dict(build.source.args)).values()
+    return await run_where_possible(build.options, locally, partial(_build_on_cluster, context, build, report), report)
+
+
+def create_job(options: DockerfileOptions, *, no_cache: bool = False) -> DockerfileJob:
+    """Read a Dockerfile. Raises InvalidArgument."""
+    text = read_user_file(options.path, "build.dockerfile")
+    for flags in _RUN_FLAGS.finditer(text):
+        if found := _UNSUPPORTED_FLAG.search(flags[1]):
+            line = text.count("\n", 0, flags.start()) + 1
+            raise InvalidArgument.at(
+                f"{options.path.name}:{line}",
+                f"RUN {found[0]} is not supported on the cluster",
+                hint="remove the flag, or deploy with --build local",
+            )
+    return DockerfileJob(
+        dockerfile=text,
+        target=options.target,
+        args=dict(options.args),
+        labels=dict(options.labels),
+        pull=options.pull,
+        no_cache=no_cache or options.no_cache,
+    )
+
+
+async def _build_on_cluster(context: Context, build: DockerfileBuild, report: Callable[[str], None]) -> PushedImage:
+    source, owners = build.source, build.owners
+    job = await asyncio.to_thread(create_job, source, no_cache=build.options.no_cache)
+    files = await asyncio.to_thread(list_context_files, source.context, source.path)
+    if source.cache_from:
+        report("warning: cache_from is ignored, because a build on the cluster uses its node's cache")
+    nodes = list_eligible_nodes(await context.client.nodes.list(stale=True), owners, "docker")
+    architectures = sorted(filter(None, (each.description.platform.architecture for each in nodes)))
+    needs = BuildNeeds(
+        stack=owners[0].annotations.labels.get(STACK_LABEL, ""),
+        is_trusted=not build.image_stack,
+        kind=BuildKind.DOCKERFILE,
+        # The image has one architecture, which must not depend on the node that happens to be free.
+        architectures=(max(architectures, key=architectures.count),) if architectures else (),
+        constraints=tuple(sorted(set.intersection(*(set(each.task.placement.constraints) for each in owners)))),
+        memory=build.options.build_memory_bytes,
+        secrets=build.options.build_secrets,
+    )
+    async with start_job(context, needs, job, source.context, files, report) as running:
+        result = await running.read(BuildResult)
+        port, digest = await running.build.store_image(result.image_id)
+    references = tuple(build_cluster_image_reference(name, port, build.image_stack) for name in build.names)
+    return references, RegistryImage(digest=digest, platforms=result.platforms)
