@@ -119,9 +119,10 @@ def test_static_sites_of_one_stack_build_on_one_node(mac: Mac, tmp_path: Path) -
     ("line", "expected"),
     [
         ("echo no such theme; exit 3", "exited with code 3:\n    no such theme"),
-        ("python3 -c \"b'x' * (800 << 20)\"", "the build on n1 .*memory limit"),
+        ("python3 -c \"b'x' * (800 << 20)\"", "the build on n1 .*memory limit of 512 MiB"),
+        ("for _ in $(seq 1100); do sleep 60 & done", "the build on n1 .*processes"),
     ],
-    ids=["command", "memory"],
+    ids=["command", "memory", "processes"],
 )
 def test_failed_build_names_its_cause(mac: Mac, tmp_path: Path, line: str, expected: str) -> None:
     app = write_files(tmp_path / "broken", {"Procfile": f"build: {line}\nweb: swarmctl static .", "index.html": ""})

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from swarmbus import Client
 from swarmbus.features.applications.builders import build_request
 from swarmbus.features.applications.builders.architectures import TargetArchitectures, choose_architectures
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
+from swarmbus.features.applications.builders.python.unusable_packages import build_unusable_error, describe_failed_build
 from swarmbus.features.applications.cluster_builds import client, source_archive
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
@@ -29,6 +31,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.exec import OutputChunk
 from swarmbus.kit.model.states import LogStream
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
@@ -186,6 +189,22 @@ def test_preference_builds_locally_for_unknown_architecture(node: LocalNode, mon
     monkeypatch.setattr(build_request, "choose_architectures", choose_architectures)
     assert node.package("true", build="prefer-cluster")
     assert not node.steps
+
+
+def test_workspace_member_is_not_built_without_its_lock_file(node: LocalNode) -> None:
+    files = {"pyproject.toml": '[tool.uv.workspace]\nmembers = ["app0"]', "uv.lock": "", "app0/pyproject.toml": ""}
+    write_files(node.directory, files)
+    with pytest.raises(NoBuildNode, match="uv workspace"):
+        node.package("true", build="cluster")
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [("error: command 'gcc' failed: No such file or directory", True), ("SyntaxError", False)]
+)
+def test_python_package_needs_node_only_if_host_is_cause(error: str, expected: bool) -> None:
+    package = describe_failed_build("uwsgi", "uwsgi 2", Mock(architecture=platform.machine()), error)
+    found = build_unusable_error({platform.machine(): [package]}, TargetArchitectures({}))
+    assert isinstance(found, UnsuitableHost) == expected
 
 
 @pytest.mark.parametrize("line", ["{", '{"type": "BuildResult", "image_id": "other:latest"}'])

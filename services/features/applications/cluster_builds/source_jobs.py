@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmbus.features.applications.builders.architectures import list_command_executables
 from swarmbus.features.applications.builders.build_request import create_build_request
 from swarmbus.features.applications.builders.packaging import mask_variables, select_build_variables
+from swarmbus.features.applications.builders.python.project_files import find_workspace_root
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.features.applications.cluster_builds.client import RunningJob, start_job
 from swarmbus.features.applications.cluster_builds.jobs import SourceJob
@@ -84,6 +85,11 @@ async def start_source_job(
         target = await asyncio.to_thread(request.choose_architectures)
     except FailedPrecondition as error:
         raise NoBuildNode("no node can build: the builders don't support the nodes' architecture") from error
+    directory = await asyncio.to_thread(request.directory.resolve)
+    if await asyncio.to_thread(find_workspace_root, directory) not in {None, directory}:
+        outside = NoBuildNode("no node can build: the project's uv workspace and lock file are outside its directory")
+        outside.add_note("deploy the workspace's top directory, or deploy with --build local")
+        raise outside
     env, _ = await select_variables(context, source, on_cluster=True)
     constraints = [set(each.task.placement.constraints) for each in source.owners]
     needs = BuildNeeds(

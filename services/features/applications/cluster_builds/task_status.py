@@ -9,6 +9,8 @@ from swarmbus.features.applications.cluster_builds.messages import DURATION_S_MA
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.view import StoreView
@@ -33,7 +35,11 @@ def describe_build(view: StoreView, service: Service, claim: BuildClaim, now: fl
     task = min(view.tasks_of_service(service.id).values(), key=lambda each: each.meta.created_at, default=None)
     state, error = (TaskState.NEW, "") if task is None else (task.status.state, task.status.error)
     failure, is_temporary = "", True
-    if task is not None and state.terminal:
+    if task is not None and state.terminal and get_status_reason(task.status).code is ReasonCode.OUT_OF_MEMORY:
+        limit = service.spec.task.resources.limits.memory_bytes >> 20
+        failure = f"it exceeded its memory limit of {limit} MiB, which is --build-memory or the node's available memory"
+        is_temporary = False
+    elif task is not None and state.terminal:
         failure, is_temporary = error or "its task has stopped", state is not TaskState.FAILED
     elif state < TaskState.RUNNING and now - service.meta.created_at > START_TIMEOUT_S:
         failure = f"its task did not start within {START_TIMEOUT_S:g} s" + (error and f": {error}")

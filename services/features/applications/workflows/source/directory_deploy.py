@@ -314,7 +314,7 @@ async def _keep_new_files(
         services = (extend_persistent_paths(file.name, x, entries) if is_app_process(x) else x for x in file.services)
         used = {name: value for name, value in file.used_variables.items() if name != PERSISTENT_PATHS}
         file = add_persistent_paths(replace(file, services=tuple(services), used_variables=used), entries)
-        deployment.options = replace(options, follows=None)
+        deployment.options = replace(options, follows=None, no_cache=False)
         plan = await deployment.run(file, settings)
     if absent and deployment.is_complete:
         try:

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Mapping
 from importlib.resources import files
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -25,6 +26,7 @@ from swarmbus.features.applications.detection.source_tree import find_source_fil
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.planning import SourceBuild
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.chosen_port import find_site
 from swarmbus.operations.confinement import confine_native_processes
@@ -32,6 +34,8 @@ from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.file import StackFile
+
+_NOT_LOADED: Final = "warning: Django's settings failed to load before the build, so the setup may be incomplete"
 
 
 class _MissingOutput(Exception):
@@ -51,6 +55,7 @@ async def fetch_django_needs(
         SourceBuild(build, [await _confine_site(context, file)], stored, options),
         context.output.print_to_stderr,
     )
+    has_used_cluster = False
 
     async def is_masked(*, on_cluster: bool) -> bool:
         return "DJANGO_SETTINGS_MODULE" in (await select_variables(context, source, on_cluster=on_cluster))[1]
@@ -61,6 +66,8 @@ async def fetch_django_needs(
         return await asyncio.to_thread(load_django_needs, request, declared, state)
 
     async def load_on_cluster() -> AppNeeds | None:
+        nonlocal has_used_cluster
+        has_used_cluster = True
         if await is_masked(on_cluster=True):
             return None
         outputs: dict[bytes, bytes | None] = {}
@@ -86,8 +93,12 @@ async def fetch_django_needs(
         request = replace(opened, packages=()) if is_process else opened
         if request.is_set("DISABLE_COLLECTSTATIC") or await asyncio.to_thread(find_manage_script, request) is None:
             return declared
-        # The build that follows reports why it runs where it does.
-        return await run_where_possible(options, load_locally, load_on_cluster, lambda _: None) or declared
+        try:  # The build that follows reports why it runs where it does.
+            return await run_where_possible(options, load_locally, load_on_cluster, lambda _: None) or declared
+        except FailedPrecondition:
+            if has_used_cluster:  # The build may succeed, as when a node only lacked memory.
+                report(_NOT_LOADED)
+            raise
 
 
 async def _confine_site(context: Context, file: StackFile) -> ServiceSpec:
@@ -130,5 +141,5 @@ def _observe(probe: Probe, request: BuildRequest, declared: AppNeeds, state: App
         return parse_probe_output((probe(trial) or b"") if trial else first) or EffectiveSettings(kind="unloadable")
 
     if (needs := observe_needs(load, declared, has_worked=state.has_worked)) is None:
-        request.report("warning: Django's settings failed to load before the build, so the setup may be incomplete")
+        request.report(_NOT_LOADED)
     return needs
