@@ -8,15 +8,15 @@ from threading import Event
 
 from msgspec import Struct, field
 
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import Details, FailedPrecondition
 from swarmbus.kit.runtime.clock import Clock
 
 
 class UnsuitableHost(FailedPrecondition):
     """This host can't build for the nodes, because of its platform or a missing tool. A node may be able to."""
 
-    def __init__(self, message: str, *, reason: str = "") -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, reason: str = "", is_temporary: bool = False) -> None:
+        super().__init__(message, Details(retry_ms=1000 * is_temporary))
         self.reason = reason or message.partition("\n")[0].removesuffix(":")
         """The cause in one line."""
 

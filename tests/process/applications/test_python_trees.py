@@ -24,11 +24,12 @@ from swarmbus.features.applications.builders.packaging import build_app_files, p
 from swarmbus.features.applications.builders.python.toolchain import prepare_python
 from swarmbus.features.applications.builders.source_files import list_application_files
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import walk_files
 from swarmbus.operations.packages.interpreters import ensure_interpreter
+from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.third_party.python_trees import (
     FOREIGN_ARCH,
@@ -518,5 +519,5 @@ def test_missing_uv_is_reported(app: Path, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(sys, "executable", str(app / "python"))
     monkeypatch.setenv("SWARMBUS_PACKAGE_CACHE", str(app.parent / "empty"))
     monkeypatch.setenv("SWARMBUS_CONDA_MIRROR", (app.parent / "empty").as_uri())
-    with pytest.raises(Unavailable, match="uv is not installed, and cannot be downloaded"):
+    with pytest.raises(UnsuitableHost, match="uv is not installed, and cannot be downloaded"):
         prepare(app)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.packaging import build_app_files
-from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from tests.support.inputs.source_apps import create_build_request, write_files
 
@@ -48,7 +48,7 @@ def test_go_compiler_is_required_only_when_start_command_needs_binary_built_from
     assert prepare_go(create_build_request(tmp_path, {"requirements.txt": ""}, "gunicorn app")) is None
     monkeypatch.setenv("SWARMBUS_PACKAGE_CACHE", str(tmp_path / "empty"))
     monkeypatch.setenv("SWARMBUS_CONDA_MIRROR", (tmp_path / "empty").as_uri())
-    with pytest.raises(Unavailable, match="Go is not installed, and cannot be downloaded"):
+    with pytest.raises(UnsuitableHost, match="Go is not installed, and cannot be downloaded"):
         prepare_go(create_build_request(tmp_path, {}, "gunicorn app", "bin/jobs"))
 
 

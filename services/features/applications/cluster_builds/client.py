@@ -53,7 +53,7 @@ class RunningJob:
             self._report(f"    {event.text}" if event.is_output else self._name_node(event.text))
         if isinstance(event, BuildFailure):
             error = _ERRORS.get(event.code, FailedPrecondition)(
-                self._name_node(event.message), Details(problems=event.problems)
+                self._name_node(event.message), Details(problems=event.problems, retry_ms=1000 * event.is_temporary)
             )
             for note in event.notes:
                 error.add_note(self._name_node(note))

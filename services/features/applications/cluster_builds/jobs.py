@@ -95,6 +95,7 @@ class BuildFailure(Struct, frozen=True, kw_only=True, tag=True):
     message: str
     notes: tuple[str, ...] = ()
     problems: tuple[Problem, ...] = ()
+    is_temporary: bool = False
 
 
 BuildEvent = LogLine | BuildResult | ProbeOutput | BuildFailure

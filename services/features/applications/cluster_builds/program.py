@@ -78,7 +78,15 @@ class _Channel:
             for x in error.details.problems
         )
         notes = tuple(map(mask, getattr(error, "__notes__", ())))
-        self.send(BuildFailure(code=error.code, message=mask(error.message), notes=notes, problems=problems))
+        self.send(
+            BuildFailure(
+                code=error.code,
+                message=mask(error.message),
+                notes=notes,
+                problems=problems,
+                is_temporary=bool(error.details.retry_ms),
+            )
+        )
 
 
 def main(cache: str = CACHE_DIR) -> int:

@@ -369,7 +369,9 @@ def _choose_node(request: BuildRequest, package: NodePackage, pinned: str, warni
     except Unavailable as error:
         remedy = f"install Node.js {wanted}".rstrip() + f" and npm on this computer; or, {MIRROR_HINT}"
         if local is None:
-            missing = UnsuitableHost(f"the application needs Node.js, which is not installed: {error}")
+            missing = UnsuitableHost(
+                f"the application needs Node.js, which is not installed: {error}", is_temporary=True
+            )
             missing.add_note(remedy)
             raise missing from None
         warnings.append(

@@ -365,7 +365,7 @@ def _is_too_old(package: Package, minor: int) -> bool:
 
 
 def _installation_error(subject: str, error: Unavailable, remedy: str) -> FailedPrecondition:
-    failed = UnsuitableHost(f"cannot install {subject}: {error}")
+    failed = UnsuitableHost(f"cannot install {subject}: {error}", is_temporary=True)
     failed.add_note(f"{remedy}; `uv python list` shows the available versions")
     failed.add_note(MIRROR_HINT)
     return failed
