@@ -96,6 +96,7 @@ LONG_TESTS = {
     "chaos/test_databases.py": "process/databases/test_postgres_members.py",
     "chaos/test_rootless_failover.py": "process/databases/test_postgres_members.py",
     "process/applications/test_git_follow.py": "shell/applications/test_followed_branches.py",
+    "process/applications/test_listed_packages.py": "shell/applications/test_conda_packages.py",
     "process/applications/test_team.py": "process/permissions/test_operator_deployments.py",
     "process/cluster/test_disaster_recovery_guide.py": "process/volume_backups/test_volume_backups.py",
     "process/databases/test_administration_commands.py": "shell/databases/test_password_rotation.py",

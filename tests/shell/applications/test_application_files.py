@@ -30,8 +30,11 @@ from swarmbus.agent.drivers.process.unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
 from swarmbus.features.applications.builders import source_files as sender
 from swarmbus.features.applications.builders.app_image import CHUNK_BYTES_MIN, pack_files
+from swarmbus.features.applications.builders.packaging import pack_app_files
+from swarmbus.features.applications.builders.toolchain import RUNTIME_CHANGES, Toolchain
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.package_prefix import PLACEHOLDER
 from tests.support.components.image_nodes import ImageNode, chunk_boundary_names, served
 from tests.support.hosts.small_disk import SmallDisk, is_possible
 from tests.support.inputs.source_apps import pack_application, write_files
@@ -86,6 +89,19 @@ def make_app_dir(tmp_path: Path, **files: str) -> Path:
 
 def ignore_progress(_: str) -> None:
     """Ignore a progress message."""
+
+
+def test_each_version_refers_to_its_own_conda_packages(images: Images, tmp_path: Path) -> None:
+    cache = programs(tmp_path)
+    base = write_files(tmp_path / "base", {"conda/tool": PLACEHOLDER, "conda/version": "0"})
+    for version in "12":
+        files = {"script": PLACEHOLDER, f"{RUNTIME_CHANGES}/conda/version": version}
+        toolchain = Toolchain(summary="", runtimes={NATIVE_ARCH: [base]}, task_env={"CONDA_PREFIX": PLACEHOLDER})
+        app = write_files(tmp_path / "app", files)
+        with pack_app_files(app, sorted(files), [toolchain]) as image, image.open_archive() as archive:
+            trees = cache.get(images.store_archive(io.BytesIO(archive.read())), ignore_progress)
+        for tree, name in ((trees.app, "script"), (trees.python, "conda/tool")):
+            assert Path((cache.cached_directory_path(tree) / name).read_text(), "version").read_text() == version
 
 
 def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path: Path) -> None:
