@@ -83,9 +83,11 @@ def test_push_keeps_data_of_directory_deployment(cluster: BuildCluster, tmp_path
 def test_printed_commands_set_up_new_application(cluster: BuildCluster, tmp_path: Path) -> None:
     git = create_repository(cluster, tmp_path, "notes")
     git.commit(
-        {"web/Procfile": f"{PROCFILE}worker: sleep 1000\n", "web/index.html": "v1", "web/.env.example": "SECRET_KEY=\n"}
+        {"web/Procfile": "worker: sleep 1000\n", "web/version": "v1", "web/.env.example": "SECRET_KEY=\n"}
     )
-    output = git.run(re.findall(r"`(git push .*)`", git.run(PUSH, 1))[0])
+    nested = "git push -o path=web swarmbus main"
+    assert nested in git.run(PUSH, 1)
+    output = git.run(nested)
     setup = "git push -o path=web -o setup swarmbus main"
     assert setup in output
     git.run(setup)
@@ -124,7 +126,7 @@ def test_push_must_contain_deployed_commit(cluster: BuildCluster, tmp_path: Path
         ("git push --no-verify swarmbus feature", 1, "main or master"),
         ("git push --no-verify swarmbus v1", 1, "main or master"),
         ("git push --no-verify swarmbus :main", 1, "swarmctl stack rm api"),
-        (f"{feature} --no-verify -o detach", 1, "must be one of"),
+        (f"{feature} --force --no-verify -o detach", 1, "must be one of"),
         ("git push swarmbus::absent/api main", 128, "context 'absent' not found"),
         ("git clone swarmbus::api ../copy", 128, "stores no repository"),
     ):
@@ -144,3 +146,14 @@ def test_interrupted_push_leaves_release_running(cluster: BuildCluster, tmp_path
     assert push.returncode
     assert not list(tmp_path.glob("swarmbus-commit-*"))
     assert "not a fast-forward" in git.run(f"git commit -q --amend -m other && {PUSH}", 1)
+
+
+def test_push_creates_and_keeps_declared_database(cluster: BuildCluster, tmp_path: Path) -> None:
+    git = create_repository(cluster, tmp_path, "queue")
+    git.commit({"stack.yaml": IDLE.replace("web: {", "db: {x-database: valkey}, web: {depends_on: [db], ")})
+    git.run(f"{PUSH} && swarmctl db connect queue_db set key saved")
+    git.commit({"stack.yaml": IDLE})
+    output = git.run(PUSH, 1)
+    assert "would lose database queue_db of queue_web" in output
+    git.run(re.findall(r"to drop them, run `(.*)`", output)[0])
+    assert "saved" in git.run("swarmctl db connect queue_db get key")

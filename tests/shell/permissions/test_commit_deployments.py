@@ -212,3 +212,27 @@ def test_commit_without_declared_database_loses_it() -> None:
     current = {"blog_web": ATTACHMENTS.write(file.services[0], (link,))}
     assert list(list_lost_data(file, current, AppVariables())) == ["database blog_db of blog_web"]
     assert not list(list_lost_data(replace(file, provided_needs={"blog_web": ("db",)}), current, AppVariables()))
+
+
+def test_commit_keeps_uncommitted_edit_of_stack_file(run: Any, repository: Repository) -> None:
+    repository.commit(stack())
+    edited = stack(stop_grace_period="5m")
+    (repository.directory / "stack.yaml").write_text(edited["stack.yaml"])
+
+    async def test(blog: Blog) -> None:
+        await deploy_directory(blog.client, repository.directory)
+        with pytest.raises(FailedPrecondition, match="that the commit lacks"):
+            await deploy(blog, repository, stack())
+        assert await deploy(blog, repository, edited) == 2
+
+    run(test)
+
+
+def test_commit_with_embedded_repository_is_rejected(run: Any, repository: Repository) -> None:
+    files = {"web/HEAD": "ref: refs/heads/main\n", "web/objects/a": "", "web/refs/a": "", "web/Procfile": "web: a"}
+
+    async def test(blog: Blog) -> None:
+        with pytest.raises(InvalidArgument, match="embedded Git repository"):
+            await deploy(blog, repository, files, "web")
+
+    run(test)

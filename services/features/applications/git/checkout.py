@@ -64,6 +64,13 @@ def _write_files(repository: Path, commit: str, path: str, root: Path) -> None:
         if mode == _LINK and not _is_safe_link(root, root / name):
             reason = "is a symbolic link that doesn't resolve inside the repository"
             raise InvalidArgument.at(name, reason, hint="remove it, or replace it with a copy")
+        # A Git command in such a directory would run the programs that its committed configuration names.
+        if Path(name).name.upper() == "HEAD" and any(
+            os.path.lexists((root / name).with_name(x)) for x in ("objects", "commondir")
+        ):
+            raise InvalidArgument.at(
+                name, "belongs to an embedded Git repository", hint="remove it, or pack it in an archive"
+            )
         if mode == _SUBMODULE and (Path(name).is_relative_to(path) or Path(path).is_relative_to(name)):
             raise InvalidArgument.at(name, "is a submodule, which can't be deployed from a commit", hint=_HINT)
         if Path(name).is_relative_to(path) and is_lfs_pointer(root / name):

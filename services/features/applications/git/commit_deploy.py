@@ -6,13 +6,14 @@ confirmation, the deployment stops before the application would lose data, or a 
 
 from __future__ import annotations
 
+import asyncio
 import posixpath
 import shlex
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
@@ -20,7 +21,7 @@ from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.git.checkout import check_out, hide_checkout
 from swarmbus.features.applications.git.losses import list_lost_data, list_lost_settings
-from swarmbus.features.applications.git.repository import GitError
+from swarmbus.features.applications.git.repository import GitError, run_git
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_origins
 from swarmbus.features.applications.workflows.data.written_files import fetch_files, list_entries
 from swarmbus.features.applications.workflows.source.app_detection import DETECTED
@@ -44,6 +45,8 @@ from swarmbus.kit.runtime.text_files import is_allowed_path, reading_only_from
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.spec.stack.file import StackFile
+
+_YAML: Final = (".yaml", ".yml")
 
 
 class CommitSource(NamedTuple):
@@ -172,11 +175,10 @@ async def _check_stack(
     stored = await fetch_variables(context.client, app)
     lost, hints = list(list_lost_data(file, current, stored)), []
     if not last.commit_path:
-        absent = _list_absent_files(directory, last, file)
-        committed = last.file if last.commit and not last.is_dirty and not absent else ""
+        absent, committed = await asyncio.to_thread(_compare_definitions, directory, last, file)
         if settings := list(list_lost_settings(file, current, stored, committed)):
             hints.append(f"store uncommitted variables with `swarmctl env set {app} --env-file FILE`")
-        lost += [*settings, *(f"the settings in {each}, which the commit doesn't use" for each in absent)]
+        lost += [*settings, *(f"the settings in {each} that the commit lacks" for each in absent)]
     if lost:
         drop = f"`{pusher.drop_command}`" if pusher else f"`swarmctl deploy --name {app}` once in a new clone"
         hints = ["to keep them, commit the stack.yaml or Procfile that has them", *hints, f"to drop them, run {drop}"]
@@ -195,15 +197,26 @@ async def _check_stack(
         error = FailedPrecondition(f"the commit was not deployed, because {app} would lose {'; '.join(lost)}")
         error.__notes__ = hints
         raise error
+    if last.is_dirty:
+        context.output.print_to_stderr(
+            f"warning: {app} was deployed with uncommitted changes, which this commit replaces"
+        )
 
 
-def _list_absent_files(directory: Path, last: ReleasePlan, file: StackFile) -> list[str]:
-    """Return the files that defined the last deployment, unless the commit has them or an equivalent."""
+def _compare_definitions(directory: Path, last: ReleasePlan, file: StackFile) -> tuple[list[str], str]:
+    """Return the last deployment's files whose settings the commit lacks, and their committed text, if it is known."""
     used, text = file.sources[0]
-    if not last.file or _strip_comments(last.file) == _strip_comments(text):
-        return []
+    deployed = _strip_comments(last.file)
+    if not deployed or deployed == _strip_comments(text):
+        return [], ""
     names = [each for each in last.source_files if each not in {used, DETECTED}]
-    return [each for each in names if each.endswith((".yaml", ".yml")) or not (directory / Path(each).name).exists()]
+    if absent := [x for x in names if x.endswith(_YAML) or not (directory / Path(x).name).exists()]:
+        return absent, ""
+    if last.is_dirty and last.commit.isalnum() and used.endswith(_YAML):
+        with suppress(GitError):  # The file was untracked, or the clone is shallow.
+            committed = run_git(directory, "cat-file", "blob", f"{last.commit}:./{used}")
+            return [used] if set(deployed) - set(_strip_comments(f"{committed}\n{text}")) else [], committed
+    return [], last.file if last.commit and not last.is_dirty else ""
 
 
 def _strip_comments(text: str) -> list[str]:

@@ -44,6 +44,8 @@ def list_lost_settings(
 
     ``committed`` is the deployed stack file, if it was committed. A change to a value in it is intended.
     """
+    if not committed:
+        yield from (f"process {x}" for x in sorted(file.retired - {each.annotations.name for each in file.services}))
     processes = list(filter(is_app_process, current.values()))
     for new in with_chosen_port(file.services, stored.environment):
         if (old := current.get(name := new.annotations.name)) is not None:
