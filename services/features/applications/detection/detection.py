@@ -64,12 +64,12 @@ def detect_start_command(directory: Path) -> StartCommand | None:
 
 
 def list_nested_applications(directory: Path) -> list[str]:
-    """Return the nearest subdirectories that have a Node.js or Go application."""
-    manifests = find_source_files(directory, (PACKAGE_JSON, GO_MOD))
+    """Return the nearest subdirectories that have a Procfile, or a Node.js or Go application."""
+    manifests = find_source_files(directory, (PACKAGE_JSON, GO_MOD, "Procfile"))
     found = []
     for path in list(dict.fromkeys(each.parent for each in manifests if each.parent.name))[:CANDIDATES_MAX]:
         with suppress(InvalidArgument):
-            if str(path).isprintable() and detect_start_command(directory / path):
+            if str(path).isprintable() and (path / "Procfile" in manifests or detect_start_command(directory / path)):
                 found.append(path)
     return [str(each) for each in found if len(each.parts) == len(found[0].parts)]
 
