@@ -1,0 +1,39 @@
+"""Commands find an application through the repository's swarmbus remotes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from swarmbus.client.client import Client
+from swarmbus.features.applications.workflows.app_lookup import find_directory_app
+from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.context import CallbackReporter, Context
+from tests.shell.applications.test_app_variables import server, with_client
+from tests.support.inputs.git_repositories import Repository
+
+__all__ = ["server"]
+
+
+@pytest.mark.usefixtures("server")
+def test_remote_selects_application_only_in_its_context(tmp_path: Path) -> None:
+    git = Repository(tmp_path / "clone", tmp_path / "unused.sock", "prod/shop")
+    git.run("git remote add staging swarmbus::staging/beta && mkdir templates")
+
+    def find(name: str) -> str:
+        async def look_up(client: Client) -> str:
+            context = Context(client, CallbackReporter(None))
+            context.context_name = name
+            return await find_directory_app(context, git.directory / "templates")
+
+        return with_client(look_up)
+
+    assert (find("prod"), find("staging")) == ("shop", "beta")
+    assert not detect_app_origin(git.directory).repositories, "each user can name a context differently"
+    with pytest.raises(FailedPrecondition, match="in another context"):
+        find("here")
+    git.run("git remote add second swarmbus::demo")
+    with pytest.raises(FailedPrecondition, match="several applications: demo, shop"):
+        find("prod")
