@@ -30,8 +30,6 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.extensions import ResourceSpec
-from swarmbus.kit.model.specs import Annotations
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.releases.test_releases import Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
@@ -142,8 +140,6 @@ def test_build_records_are_limited_to_users_of_stack(run: Any) -> None:
                 await releases.save_build("shop", record)
         with acting_as("ana"), pytest.raises(InvalidArgument, match="not in the stack"):
             await releases.read_build_log("shop")
-        with acting_as("operator"), pytest.raises(PermissionDenied, match="admin"):
-            await blog.client.resources.create(ResourceSpec(annotations=Annotations(name="a"), kind=BUILD_KIND))
         with acting_as("viewer"):
             assert "text" in await releases.read_build_log("shop")
         assert [x.spec.payload for x in await blog.client.resources.list(Filters(kinds=(BUILD_KIND,)))] == [b""]

@@ -162,7 +162,7 @@ def _add_drop_settings_flag(parser: CommandParser) -> None:
 
 
 def _add_update_runtimes_flag(parser: CommandParser) -> None:
-    add_boolean_flag(parser, "--update-runtimes", help="bundle the newest patch release of each runtime")
+    add_boolean_flag(parser, "--update-runtimes", help="update runtimes to their newest patch, and unpinned packages")
     parser.declare_conflict("--update-runtimes", "--dry-run")
 
 
