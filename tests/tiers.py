@@ -56,6 +56,7 @@ CI_PATHS = (
     "chaos/test_store_kills.py",
     "chaos/test_whole_nodes.py",
     "process/agent/test_agent_disk.py",
+    "process/agent/test_build_limits.py::test_build_reaches_",
     "process/agent/test_leases.py",
     "process/applications/test_sqlite_applications.py",
     "process/applications/test_written_files.py::test_next_task_",
@@ -147,7 +148,11 @@ REPEATED_CASES = {
     "sim/test_ordinary_edits.py": ("test_further_year",),
 }
 """Parts of the names of cases that only `make test-full` runs, because CI has another run of the same fault or step."""
-SERVER_FILES = ("process/provisioning/test_rented_servers.py", "process/upgrades/test_cgroup_repair.py")
+SERVER_FILES = (
+    "process/agent/test_build_limits_v2.py",
+    "process/provisioning/test_rented_servers.py",
+    "process/upgrades/test_cgroup_repair.py",
+)
 """Virtual machines need the CPUs to themselves."""
 SYSTEM_DIRECTORIES = ("chaos", "container")
 SYSTEM_MARKERS = ("system", "docker", "netns", "chaos", "skipif")

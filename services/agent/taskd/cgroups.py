@@ -286,7 +286,7 @@ def available_memory() -> int:
 
 
 def measure_memory_headroom() -> int:
-    """Return how much more memory the tasks can use before a cgroup that encloses the node reaches its limit."""
+    """Return the additional memory that the tasks can use before a cgroup that encloses the node reaches its limit."""
     headroom = available_memory()
     for directory, limit in _list_memory_limits():
         with suppress(OSError, ValueError):

@@ -41,6 +41,7 @@ def test_task_spec_round_trips_through_json() -> None:
         stop_signal=9,
         log_bytes_max=2048,
         log_files_max=11,
+        background=True,
         scratch=("/s",),
         ulimits=("--core=0:0",),
         sandbox=("bwrap", "--"),

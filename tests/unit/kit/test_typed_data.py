@@ -57,6 +57,7 @@ STORED = [
             "Task/leases",
             "Gateway/task-socket",
             "Gateway/request-log",
+            "Task/builds",
         ),
     ),
     (

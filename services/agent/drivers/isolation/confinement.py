@@ -53,7 +53,7 @@ from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 HELPER_THREADS_MAX: Final = 2048
 BUILD_MOUNT_POINT: Final = "disk"
-"""Where a build's own file system is mounted in its task's directory."""
+"""The mount point of a build's own file system, in its task's directory."""
 _SOFTWARE: Final = tuple(map(Path, ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")))
 _SHARED_FILES: Final = (
     "alternatives", "ca-certificates", "crypto-policies", "debian_version", "fonts", "gai.conf", "java*",

@@ -1,0 +1,38 @@
+"""Tests the limits of a build on a server with systemd and cgroups v2."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.hosts.rented_servers import missing, rented_servers, workstation_variables
+from tests.support.nodes.swarm import SWARMCTL, clean_environment
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(600)]
+
+BUILD = (
+    "swarmctl service create -q --name build --driver process --isolation confined --network builders "
+    "--restart-condition none --limit-memory 128m --driver-opt build_cache=shop.confined -- sleep 600"
+)
+
+
+def test_build_has_its_limits_on_cgroups_v2(tmp_path: Path) -> None:
+    with rented_servers(tmp_path / "network", 1) as (server,):
+        environment = clean_environment() | workstation_variables(tmp_path / "network")
+        subprocess.run((*SWARMCTL, "init", f"root@{server.address}"), env=environment, check=True)
+        server.run(f"swarmctl network create --driver overlay builders && {BUILD}")
+
+        parent = "/sys/fs/cgroup/system.slice/swarmbus-*-background"  # A sibling of the node and of containers.
+        limits = server.run(f"cd {parent}; cat cpu.weight */memory.max */memory.swap.max */pids.max")
+        assert limits.split() == ["1", str(128 << 20), "0", "1024"]
+        assert set(server.attempt(f"cat {parent}/io*.weight").stdout.splitlines()) <= {b"default 1"}
+        script = "echo 0 >/proc/self/oom_score_adj || cat /proc/self/oom_score_adj; findmnt -no SOURCE /cache"
+        assert server.run(f"swarmctl exec build sh -c '{script}'").startswith("1000\n/dev/loop")
+
+        assert server.attempt("swarmctl exec build dd if=/dev/zero of=/dev/null bs=300M count=1").returncode
+        wait_until(lambda: "memory" in server.run("swarmctl service ps --no-trunc build"), "the build is killed", 60)
+        assert server.attempt(f"test -e {parent}").returncode == 1
+        wait_until(lambda: "shop.confined" in server.run("ls /var/lib/swarmbus/worker/build-caches"), "it has a cache")
