@@ -26,8 +26,9 @@ def test_build_has_its_limits_on_cgroups_v2(tmp_path: Path) -> None:
         server.run(f"swarmctl network create --driver overlay builders && {BUILD}")
 
         parent = "/sys/fs/cgroup/system.slice/swarmbus-*-background"  # A sibling of the node and of containers.
-        limits = server.run(f"cd {parent}; cat cpu.weight */memory.max */memory.swap.max */pids.max")
-        assert limits.split() == ["1", str(128 << 20), "0", "1024"]
+        limits = server.run(f"cd {parent}; cat cpu.weight */memory.max */pids.max")
+        assert limits.split() == ["1", str(128 << 20), "1024"]
+        assert server.run(f"test -e /proc/swaps || echo 0; cat {parent}/*/memory.swap.max || :") == "0\n"
         assert set(server.attempt(f"cat {parent}/io*.weight").stdout.splitlines()) <= {b"default 1"}
         script = "echo 0 >/proc/self/oom_score_adj || cat /proc/self/oom_score_adj; findmnt -no SOURCE /cache"
         assert server.run(f"swarmctl exec build sh -c '{script}'").startswith("1000\n/dev/loop")
