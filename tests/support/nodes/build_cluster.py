@@ -10,14 +10,18 @@ import select
 import shutil
 import socket
 import socketserver
+import sys
 import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cache
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from subprocess import check_output
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -25,6 +29,7 @@ from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requirement
 from swarmbus.agent.taskd.cgroups import NodeCgroups
 from swarmbus.agent.taskd.records import TaskSpec
+from swarmbus.operations.packages.downloads import get_channel_url
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.overlay_hosts import missing
 from tests.support.hosts.own_network import enter_network
@@ -35,8 +40,6 @@ from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
 
 PROXY_PORT = 3128
-_REGISTRIES = {"pypi.org", "files.pythonhosted.org", "registry.npmjs.org", "conda.anaconda.org"}
-"""The package managers' defaults."""
 _ORIGINAL_NETWORK = os.open("/proc/self/ns/net", os.O_RDONLY)
 """Opened during collection, because each test file runs in a namespace that has only loopback."""
 
@@ -125,10 +128,19 @@ def _create_cgroups(directory: Path, memory_bytes: int) -> Iterator[tuple[str, .
         cgroups.remove()
 
 
+@cache
+def _list_registry_hosts() -> set[str | None]:
+    """Ask each package manager which registry it uses."""
+    pip = "from pip._internal.models.index import PyPI; print(PyPI.url, '//' + PyPI.file_storage_domain)"
+    commands = ((sys.executable, "-c", pip), ("npm", "config", "get", "registry"))
+    urls = [url for each in commands if shutil.which(each[0]) for url in check_output(each, text=True).split()]
+    return {urlsplit(url).hostname for url in (*urls, get_channel_url())}
+
+
 class _RegistryProxy(BaseHTTPRequestHandler):
     def do_CONNECT(self) -> None:
         host = self.path.removesuffix(":443")
-        if host not in _REGISTRIES:
+        if host not in _list_registry_hosts():
             self.send_error(403)
             return
         enter_network(f"/proc/self/fd/{_ORIGINAL_NETWORK}")
@@ -142,6 +154,7 @@ class _RegistryProxy(BaseHTTPRequestHandler):
 
 @contextmanager
 def _serve_proxy(hosts: BridgedHosts) -> Iterator[None]:
+    _list_registry_hosts()  # A test may change the PATH later.
     with enter_host(hosts, 1) as host:
         server = host.submit(socketserver.ThreadingTCPServer, (hosts.address(1), PROXY_PORT), _RegistryProxy).result()
     with server:
