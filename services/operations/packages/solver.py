@@ -33,7 +33,12 @@ class Resolution(NamedTuple):
     glibc: tuple[int, int]
     """The oldest version of glibc that the packages work with."""
     dependencies: dict[str, list[str]] = {}
-    """The names of the packages that each package needs."""
+    """The names of the packages that each package needs. The keys are in the order in which they were built."""
+
+    def list_oldest_first(self) -> list[LockedPackage]:
+        """Return the installation order. An old package can have an outdated copy of a newer package's library."""
+        packages = {each.name: each for each in self.packages}
+        return [packages[name] for name in self.dependencies]
 
     def to_runtime(self, main_package: str, wheels: Sequence[LockedPackage] = ()) -> LockedRuntime:
         version = next(each.version for each in self.packages if each.name == main_package)

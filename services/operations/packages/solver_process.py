@@ -38,7 +38,7 @@ async def _solve(request: dict[str, Any]) -> list[dict[str, object]]:
             "size_bytes": each.size,
             "depends": each.depends,
         }
-        for each in records
+        for each in sorted(records, key=lambda x: (x.timestamp.timestamp() if x.timestamp else 0, x.file_name))
     ]
 
 

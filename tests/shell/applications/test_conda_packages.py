@@ -89,6 +89,13 @@ def test_noarch_package_gets_site_directory_and_entry_points(tmp_path: Path, cha
     ]
 
 
+def test_newest_package_provides_file_that_several_contain(tmp_path: Path, channel: Path) -> None:
+    for name in ("a", "c", "b"):
+        publish(channel, NATIVE_ARCH, name, "1", {"library": name})
+    (tree,) = prepare_toolchains(request_packages(tmp_path, "a b c"))[0].runtimes[NATIVE_ARCH]
+    assert (tree / "conda/library").read_text() == "b"
+
+
 def test_pins_select_only_among_declared_packages(tmp_path: Path, channel: Path) -> None:
     publish(channel, NATIVE_ARCH, "tool", "1.0", {"a": "1.0"})
     request = request_packages(tmp_path, "tool=1")

@@ -33,7 +33,7 @@ def publish(channel: Path, architecture: str, name: str, version: str, files: Ma
     path = write_archive(directory / f"{name}-{version}-0.tar.bz2", files)
     index = json.loads((directory / "repodata.json").read_text())
     record = {"name": name, "version": version, "build": "0", "build_number": 0, "subdir": directory.name}
-    record["depends"] = depends
+    record |= {"depends": depends, "timestamp": 1_600_000_000_000 + 1000 * len(index["packages"])}
     content = path.read_bytes()
     index["packages"][path.name] = record | {"size": len(content), "sha256": hashlib.sha256(content).hexdigest()}
     (directory / "repodata.json").write_text(json.dumps(index))

@@ -64,7 +64,7 @@ def prepare_conda(request: BuildRequest) -> Toolchain | None:
     solved = {host: _resolve(request, host, glibc[host])}
     if (needed := solved[host].glibc) > tuple(map(int, version.split(".")[:2])):
         raise UnsuitableHost(f"the conda packages need glibc 2.{needed[1]}, but this host has {version}")
-    tools = install_environment(request, solved[host].packages)
+    tools = install_environment(request, solved[host].list_oldest_first())
     scripts = tuple(_list_link_scripts(tools, solved[host]))
     if not request.command and not scripts:  # The output of a command may work only on this architecture.
         solved |= {each: _resolve(request, each, glibc[each]) for each in target.nodes if each != host}
@@ -109,7 +109,7 @@ def _omit_compilers(resolution: Resolution, names: list[str]) -> list[LockedPack
     used = {*names, *_COMPILER_LIBRARIES} - _COMPILERS
     while added := {each for name in used for each in resolution.dependencies.get(name, ())} - used:
         used |= added
-    return [each for each in resolution.packages if each.name in used]
+    return [each for each in resolution.list_oldest_first() if each.name in used]
 
 
 def _format_pin_key(request: BuildRequest, architecture: str) -> str:
