@@ -134,11 +134,11 @@ def test_django_settings_load_on_node(mac: Mac, tmp_path: Path) -> None:
     settings = app / "mysite/settings.py"
     settings.write_text(
         re.sub(r"(?m)^(DATABASES|SECRET_KEY) = .*", "", settings.read_text())
-        + 'SECRET_KEY = os.environ["NOTES" + "_SECRET_KEY"]\n'
+        + 'SECRET_KEY = os.environ["DJANGO" + "_SECRET_KEY"]\n'
         + 'DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db.sqlite3"}}\n'
     )
     output = mac.deploy(app, "--setup", "--build=cluster")
-    assert "NOTES_SECRET_KEY" in output
+    assert "DJANGO_SECRET_KEY" in output
     assert "<h1>Notes" in mac.read_site(output)
 
 

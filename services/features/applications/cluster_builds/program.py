@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.builders.image_build import build_app_image
+from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.builders.python.settings_probe import open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.dockerfile import buildah

@@ -33,6 +33,16 @@ def _check_rollback(rollback: bool | str, *, has_other_options: bool) -> None:
         )
 
 
+async def _resolve_app_directory(directory: StrPath, name: str | None) -> Path:
+    """Return the absolute path. Raises InvalidArgument if it or the application's name is invalid."""
+    path = await asyncio.to_thread(Path.resolve, to_absolute_paths(directory)[0])
+    if not path.is_dir():
+        raise InvalidArgument.at("directory", "must be a directory", str(path))
+    if name is not None:
+        check_app_name(name)
+    return path
+
+
 @Workflow
 @old_names(take_over="replace_existing")
 async def deploy_directory(
@@ -71,11 +81,7 @@ async def deploy_directory(
     ``setup`` first provides the databases, variables, migration, and volume that the application lacks.
     The other options and the errors are the same as for ``deploy_stack``.
     """
-    path = await asyncio.to_thread(Path.resolve, to_absolute_paths(directory)[0])
-    if not path.is_dir():
-        raise InvalidArgument.at("directory", "must be a directory", str(path))
-    if name is not None:
-        check_app_name(name)
+    path = await _resolve_app_directory(directory, name)
     _check_rollback(rollback, has_other_options=prune or replace_existing or setup or dry_run or ttl_s is not None)
     if update_runtimes and (dry_run or rollback):
         raise InvalidArgument.at("update_runtimes", "cannot be combined with dry_run or rollback")
