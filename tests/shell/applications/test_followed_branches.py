@@ -90,7 +90,7 @@ async def report(blog: Blog, *results: messages.FollowerResult, **poll: str) -> 
 
 
 async def propose(blog: Blog, error: str = "", **settings: str) -> None:
-    await call_method(blog.client, messages.FOLLOW_BRANCH, messages.FollowRequest(stack="blog", url=URL, **settings))
+    await send_write(blog.client, messages.FOLLOW_BRANCH, messages.FollowRequest(stack="blog", url=URL, **settings))
     await report(blog, messages.FollowerResult(job_id=(await report(blog)).jobs[0].id, branch="main", error=error))
     await eventually(lambda: error or FOLLOWS.read(blog.state, "blog").proposal is None)
 

@@ -72,11 +72,12 @@ async def _follow(context: Context, flags: argparse.Namespace) -> None:
     )
     deployment = Deployment(context, DeployOptions(name=app), DeploymentObserver())
     with _explain_old_leader():
-        status, secret = await follow_branch(deployment, request)
+        found = await follow_branch(deployment, request)
+    (status,) = found.follows
     output.print_line(f"{app} follows {status.describe(await fetch_cluster_time(context))}")
     if flags.webhook:
         output.print_to_stderr("add this webhook for push events to the repository; it works once it has a certificate")
-        output.print_lines(f"URL:    {status.webhook}\nSecret: {secret}")
+        output.print_lines(f"URL:    {status.webhook}\nSecret: {found.webhook_secret}")
     output.print_to_stderr(f"to watch its deployments, run `swarmctl git logs -f {app}`")
 
 

@@ -34,7 +34,7 @@ class FollowSettings(Value, frozen=True, kw_only=True):
     webhook_host: str = ""
 
 
-class FollowRequest(Value, frozen=True, kw_only=True):
+class FollowRequest(Order, frozen=True, kw_only=True):
     """Propose settings, which apply once the follower has verified them. None keeps a setting."""
 
     stack: str
@@ -43,11 +43,7 @@ class FollowRequest(Value, frozen=True, kw_only=True):
     path: str | None = None
     token: str | None = None
     webhook_host: str | None = None
-
-
-class FollowReply(Value, frozen=True, kw_only=True):
-    settings_id: str
-    webhook_secret: str
+    settings_id: str = ""
 
 
 class UnfollowRequest(Order, frozen=True, kw_only=True):
@@ -104,6 +100,8 @@ class FollowList(Value, frozen=True, kw_only=True):
     settings_id: str = ""
     proposal_id: str = ""
     rejection: str = ""
+    webhook_secret: str = ""
+    """Only admins get it."""
     needs_sharing: bool = False
     """Whether the proposal is verified, and waits until the application is shared."""
     output: str = ""
@@ -149,7 +147,7 @@ class FollowerWork(Value, frozen=True, kw_only=True):
     jobs: tuple[FollowerJob, ...] = ()
 
 
-FOLLOW_BRANCH = replace(declare_user_write("control.follow_branch", FollowRequest, FollowReply), idempotent=True)
+FOLLOW_BRANCH = declare_user_write("control.follow_branch", FollowRequest, Empty)
 UNFOLLOW_BRANCH = declare_user_write("control.unfollow_branch", UnfollowRequest, Empty)
 RETRY_BRANCH = declare_user_write("control.retry_branch", RetryFollowRequest, Empty)
 LIST_FOLLOWS = declare_user_query("control.list_follows", ListFollowsRequest, FollowList)

@@ -62,7 +62,10 @@ def _fetch_within_limit(job: FollowerJob, commit: str, repository: Path) -> None
 async def _use_commit(app: str, credential: str, job: FollowerJob, source: CommitSource) -> None:
     async with Client(credential, timeout_s=30.0) as client:
         context = Context(client, CallbackReporter(lambda event: _print(event.message)))
-        await (deploy_commit if job.commit else check_commit)(context, app, source)
+        if job.commit:
+            _print(f"deployed {job.commit} as release {await deploy_commit(context, app, source)}")
+        else:
+            await check_commit(context, app, source)
 
 
 def _print(text: str) -> None:

@@ -37,11 +37,11 @@ class FollowLeader:
         self._state = requests.state
         self._contacts = contacts
 
-    async def follow(self, context: Context, request: messages.FollowRequest) -> messages.FollowReply:
+    async def follow(self, context: Context, request: messages.FollowRequest) -> Empty:
         ids, app = self._requests.runtime.ids, request.stack
         if not is_stack_name(app):
             raise InvalidArgument.at("APP", "is not a valid name", app)
-        settings_id = ids.new("request")
+        settings_id = request.settings_id or ids.new("request")
         name = f"git-{app[:40].lower().replace('_', '-')}-{ids.generate_secret('follower', 3).hex()}"
         new = Follow(app=app, name=name, webhook_secret=ids.generate_secret("webhook", 24).hex())
 
@@ -52,7 +52,7 @@ class FollowLeader:
             return replace(old, proposal=Proposal(settings=settings, expires_at=self._requests.now() + PROPOSAL_S))
 
         await self._change(context, app, propose)
-        return messages.FollowReply(settings_id=settings_id, webhook_secret=self._find(app).webhook_secret)
+        return Empty()
 
     async def unfollow(self, context: Context, request: messages.UnfollowRequest) -> Empty:
         def withdraw() -> Follow | None:
@@ -102,6 +102,7 @@ class FollowLeader:
             return reply
         settings, proposal = found[0].settings, found[0].proposal
         reply = replace(reply, settings_id=settings.id if settings else "", output=found[0].attempt.output)
+        reply = replace(reply, webhook_secret="" if user else found[0].webhook_secret)
         if proposal is None:
             return reply
         is_waiting = proposal.is_verified and not provisioning.is_app_shared(self._state, request.stack)

@@ -10,33 +10,36 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.client.client import call_method, send_write
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.workflows.sharing import share_app
 from swarmbus.features.releases.interface.deploying import Deployment
 from swarmbus.kit.errors import Conflict, DeadlineExceeded, FailedPrecondition, SwarmError
+from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 
 TIMEOUT_S: Final = 360.0
 POLL_INTERVAL_S: Final = 0.5
 
 
-async def follow_branch(deployment: Deployment, request: messages.FollowRequest) -> tuple[messages.FollowStatus, str]:
-    """Return the status after the first poll, and the webhook's secret. ``deployment`` shares the application."""
-    context = deployment.context
-    reply = await call_method(context.client, messages.FOLLOW_BRANCH, request)
+async def follow_branch(deployment: Deployment, request: messages.FollowRequest) -> messages.FollowList:
+    """Return the status after the first poll. ``deployment`` shares the application."""
+    context, settings_id = deployment.context, SystemIds().new("settings")
+    await send_write(context.client, messages.FOLLOW_BRANCH, replace(request, settings_id=settings_id))
     context.output.print_to_stderr(f"checking {request.url} from the cluster")
     try:
-        return await _wait_for_poll(deployment, request.stack, reply.settings_id), reply.webhook_secret
+        return await _wait_for_poll(deployment, request.stack, settings_id)
     except SwarmError:
         with suppress(SwarmError):
-            withdrawal = messages.UnfollowRequest(stack=request.stack, settings_id=reply.settings_id)
+            withdrawal = messages.UnfollowRequest(stack=request.stack, settings_id=settings_id)
             await send_write(context.client, messages.UNFOLLOW_BRANCH, withdrawal)
             context.output.on_interrupt = ""
         raise
 
 
-async def _wait_for_poll(deployment: Deployment, app: str, settings_id: str) -> messages.FollowStatus:
+async def _wait_for_poll(deployment: Deployment, app: str, settings_id: str) -> messages.FollowList:
     context, has_shared = deployment.context, False
     deadline = context.clock.monotonic() + TIMEOUT_S
     while True:
@@ -47,7 +50,7 @@ async def _wait_for_poll(deployment: Deployment, app: str, settings_id: str) -> 
         status, is_late = found.follows[0], context.clock.monotonic() >= deadline
         if found.settings_id == settings_id:
             if status.polled_at or is_late:  # The verification was a poll too.
-                return status
+                return found
         elif found.rejection:
             message, *hints = found.rejection.split("\n")
             error = FailedPrecondition(message)
