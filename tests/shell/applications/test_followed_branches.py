@@ -13,7 +13,8 @@ from swarmbus.client.client import call_method, send_write
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.credential import Credential, read_credential
 from swarmbus.dispatcher.core.control.backup import plan_backup_restore, split_into_batches
-from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck, authorize_exec_session
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.git.follow import controller, status
 from swarmbus.features.applications.git.follow.records import FOLLOWS
@@ -150,6 +151,7 @@ def test_operators_cannot_control_follower_or_read_its_secrets(run: Any) -> None
                 authorize_exec_session(blog.state, f"uid:{user}", session)
         with acting_with(get_credential(blog)):
             assert await client.services.list() == ()
+        assert not PermissionCheck(find_user(blog.state, "uid:viewer"), blog.state).can_read_log(service.id)
         records = await client.resources.list(Filters(kinds=(FOLLOW_KIND,)))
         listed = await call_method(client, messages.LIST_FOLLOWS, messages.ListFollowsRequest(stack="blog"))
         assert TOKEN not in f"{records[0]}{listed}{service}{network}"

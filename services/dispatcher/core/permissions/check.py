@@ -253,6 +253,8 @@ class PermissionCheck:
         """Return False for a data store in whose tasks the user can't run commands, because its log quotes its data."""
         service = self._state.services.get(service_id)
         specs = self._state.get_spec_versions(service_id).values() if service is None else (service.spec,)
+        if self._user and self._user.role is UserRole.VIEWER and any(has_leader_label(x.annotations) for x in specs):
+            return False  # The log has the output of builds, which can print variables.
         if self._user is None or not any(get_data_store_name(each.annotations) for each in specs):
             return True
         if service is None or self._user.role is UserRole.VIEWER:

@@ -19,7 +19,8 @@ from swarmbus.features.applications.cli.app_argument import add_app_argument, ge
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.git.follow.settings import TOKEN_BYTES_MAX
 from swarmbus.features.applications.objects import FOLLOWER_CREDENTIAL
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unimplemented
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.text_files import convert_to_utf8, format_secret_path, read_file, read_stream
 from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stacks import check_stack_name
@@ -113,6 +114,8 @@ def _add_logs_arguments(parser: CommandParser) -> None:
 async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
     from swarmbus.cli.subcommands import service  # noqa: PLC0415 - slow to import
 
+    if await context.get_role() is UserRole.VIEWER:
+        raise PermissionDenied("viewers cannot read the output of deployments: `swarmctl git ls` shows their errors")
     status, output = await _find_follow(context, flags)
     if any(each.name == status.service for each in await context.client.services.list()):
         parser = CommandParser("swarmctl git logs", "")
