@@ -28,7 +28,5 @@ def download_tool(request: RuntimeRequest, recipe: CondaRecipe, versions: str) -
     except Unavailable as cause:
         reason = f"{recipe.title} is not installed, and cannot be downloaded"
         error = UnsuitableHost(f"{reason}: {cause}", reason=reason, is_temporary=True)
-        error.add_note(
-            f"on the host that builds, allow connections to {CHANNEL}, or install {recipe.title} for all users"
-        )
+        error.add_note(f"on this computer, allow connections to {CHANNEL}, or install {recipe.title} in /usr/local/bin")
         raise error from None

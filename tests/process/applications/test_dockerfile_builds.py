@@ -41,7 +41,7 @@ RUN --mount=type=cache,target=/cached --mount=type=secret,id=token <<END
 set -e; cat /run/secrets/token; echo "$GREETING" > /app/greeting; chown 1000:1000 /app; sleep 600 &
 END
 USER 1000
-RUN echo "user $(id -u)" > /dev/stderr
+RUN echo "user $(id -u)"
 HEALTHCHECK --interval=1s CMD test -e /app/greeting
 FROM scratch
 RUN unused
@@ -62,7 +62,7 @@ class Site(NamedTuple):
 
     def format_deploy(self, flags: str = "") -> str:
         swarmctl = (*self.cluster.hosts.wrapper(0), *SWARMCTL, "-s", self.cluster.node.control_socket)
-        return f"exec {shlex.join(swarmctl)} deploy {flags}"
+        return f"exec {shlex.join(swarmctl)} deploy --replace {flags}"
 
     def find_container(self, app: str) -> str:
         return self.engine.cli("ps", "-q", "--filter", f"name=^{app}_web").strip()
@@ -153,7 +153,7 @@ def test_failed_dockerfile_reports_cause(site: Site, tmp_path: Path, dockerfile:
 
 
 def test_run_is_unprivileged_and_leaves_nothing_when_client_is_killed(site: Site, tmp_path: Path) -> None:
-    app, sleep = site.create_repository(tmp_path), f"sleep 8{os.getpid()}"
+    app, sleep = site.create_repository(tmp_path), f"/bin/sleep 8{os.getpid()}"
     app.commit({"Dockerfile": f"{SCRATCH}RUN setsid {sleep} & wait"})
 
     def find_step() -> str:
@@ -162,6 +162,7 @@ def test_run_is_unprivileged_and_leaves_nothing_when_client_is_killed(site: Site
     with subprocess.Popen(("sh", "-c", site.format_deploy()), cwd=app.directory, env=app.environment) as client:
         try:
             wait_until(lambda: find_step() or client.poll() is not None, "the step runs", 90)
+            assert client.poll() is None
             step = Path("/proc", find_step())
             assert step.stat().st_uid != 0
             assert "NoNewPrivs:\t1\nSeccomp:\t2" in (step / "status").read_text()

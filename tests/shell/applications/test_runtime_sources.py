@@ -9,11 +9,13 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextvars import copy_context
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.node.distributions import NodeInstallation
 from swarmbus.features.applications.builders.node.installation_sources import convert_range, update_host_node
 from swarmbus.features.applications.builders.packaging import prepare_toolchains
@@ -23,6 +25,7 @@ from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.packages import build_tools, uv
 from swarmbus.operations.packages.build_cache import compute_cache_key
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.elf_edits import add_library_path
@@ -233,3 +236,18 @@ def test_python_keeps_version_of_release_until_update(tmp_path: Path, channel: P
         request = replace(request, pins=workspace.pins)
         for cache in (request.cache, tmp_path / "packages"):
             shutil.rmtree(cache)
+
+
+def test_missing_uv_and_go_are_downloaded(tmp_path: Path, channel: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (build_tools, uv):
+        monkeypatch.setattr(module, "find_uv", lambda: "")
+    go = """#!/bin/sh\necho '{"GOVERSION": "go1.26.0", "GOROOT": "/go", "CC": "/dev/null"}'"""
+    publish(channel, NATIVE_ARCH, "go-nocgo", "1.26.0", {"go/bin/go": go})
+    publish(channel, NATIVE_ARCH, "uv", "1.0", {"bin/uv": "#!/bin/sh\necho downloaded"})
+    request = create_build_request(
+        tmp_path, {"go.mod": "module shop", "main.go": "package main\nfunc main() {}"}, "shop"
+    )
+    (build := copy_context()).run(build_tools.ensure_uv, request)
+    assert build.run(uv.run_uv, "--version") == "downloaded"
+    toolchain = prepare_go(request)
+    assert (toolchain.version, toolchain.build_env["CC"]) == ("Go 1.26.0", "gcc")

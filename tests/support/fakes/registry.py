@@ -148,6 +148,7 @@ class Registry:
                 "architecture": "amd64",
                 "os": "linux",
                 "config": settings,
+                "history": [{"created": "2020-01-01T00:00:00Z"}],  # buildah caches no step without this.
                 "rootfs": {"type": "layers", "diff_ids": [diff]},
             }
         ).encode()

@@ -102,9 +102,7 @@ def _check_c_compiler(architectures: list[str]) -> None:
         raise error
     if not any(map(shutil.which, ("gcc", "clang"))):
         error = UnsuitableHost("the module uses cgo, but no C compiler is installed")
-        error.add_note(
-            "install gcc on the host that builds; on Debian or Ubuntu, run `sudo apt install build-essential`"
-        )
+        error.add_note("install gcc on this computer; on Debian or Ubuntu, run `sudo apt install build-essential`")
         raise error
 
 
@@ -184,5 +182,5 @@ def _read_go_settings(go: str) -> dict[str, str]:
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         reason = f"`go env` failed: {(getattr(error, 'stderr', b'') or b'').decode(errors='replace').strip() or error}"
     missing = FailedPrecondition(f"cannot build the programs of {GO_MOD}: {reason}")
-    missing.add_note("install Go from https://go.dev/dl/ on the host that builds, and deploy again")
+    missing.add_note("install Go from https://go.dev/dl/ on this computer, and deploy again")
     raise missing

@@ -10,7 +10,6 @@ import json
 import os
 import re
 import resource
-import select
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -37,8 +36,8 @@ _POLICY: Final = {"default": [{"type": "reject"}], "transports": {"docker": _ACC
 """Accepts unsigned images from registries, as Docker does, and none from paths such as ``oci:/tmp/image``."""
 _NETWORK_ERROR: Final = re.compile(r"pinging container registry|toomanyrequests|HTTP status: 5|reading blob")
 _LOGIN_ERROR: Final = re.compile(r"unauthorized|authentication required|resource is denied|toomanyrequests")
-_POLL_INTERVAL_S: Final = 0.2
-_READ_BYTES: Final = 1 << 20
+_ERROR_LENGTH_MAX: Final = 1000
+_LINE_BYTES_MAX: Final = 1 << 20
 
 
 def build_image(
@@ -139,23 +138,14 @@ def _list_build_flags(job: DockerfileJob, scratch: Path) -> Iterator[str]:
 
 
 def _run(command: tuple[str, ...], log: Callable[[str], None]) -> None:
-    """Log a command's output until it exits. A daemon that ``RUN`` started can keep the pipe open for longer."""
-    last, pending, is_running = "", b"", True
+    last = ""
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, umask=0o022) as process:
         assert process.stdout is not None, "stdout is a pipe"
-        pipe = process.stdout.fileno()
-        os.fchmod(pipe, 0o666)  # Lets any USER open /dev/stdout.
-        while is_running:
-            is_running = process.poll() is None
-            if select.select([pipe], [], [], _POLL_INTERVAL_S)[0]:
-                pending += os.read(pipe, _READ_BYTES)
-            if not is_running or len(pending) > _READ_BYTES:
-                pending += b"\n"
-            *lines, pending = pending.split(b"\n")
-            for line in filter(None, lines):
-                log(last := line.decode(errors="replace"))
+        while line := process.stdout.readline(_LINE_BYTES_MAX):
+            log(text := line.decode(errors="replace").rstrip())
+            last = text if text.startswith("Error: ") else f"{last} {text}"[-_ERROR_LENGTH_MAX:]
     if process.returncode:
-        raise _build_error(last.removeprefix("Error: "))
+        raise _build_error(last.removeprefix("Error: ").strip())
 
 
 def _build_error(reason: str) -> SwarmError:
