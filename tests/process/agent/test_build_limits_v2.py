@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.support.hosts.rented_servers import missing, rented_servers, workstation_variables
+from tests.support.hosts.rented_servers import RentedServer, missing, rented_servers, workstation_variables
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
+from tests.support.third_party.docker_engine import BUSYBOX
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(600)]
@@ -37,3 +39,18 @@ def test_build_has_its_limits_on_cgroups_v2(tmp_path: Path) -> None:
         wait_until(lambda: "memory" in server.run("swarmctl service ps --no-trunc build"), "the build is killed", 60)
         assert server.attempt(f"test -e {parent}").returncode == 1
         wait_until(lambda: "shop.confined" in server.run("ls /var/lib/swarmbus/worker/build-caches"), "it has a cache")
+        check_dockerfile_memory_limit(server)
+
+
+def check_dockerfile_memory_limit(server: RentedServer) -> None:
+    """Build with the server's own buildah. The first step fits in the limit, and the second doesn't."""
+    steps = (["/busybox", "dd", "if=/dev/zero", "of=/dev/null", f"bs={size}M", "count=1"] for size in (10, 400))
+    dockerfile = "FROM scratch\nCOPY busybox /\n" + "".join(f"RUN {json.dumps(each)}\n" for each in steps)
+    server.run("mkdir blog && cat >blog/busybox && chmod +x blog/busybox", BUSYBOX.read_bytes())
+    server.run("cat >blog/Dockerfile && swarmctl app allow-dockerfile blog", dockerfile.encode())
+    done = server.attempt("cd blog && swarmctl deploy --build cluster --build-memory 256m 2>&1")
+    output = done.stdout.decode()
+    assert done.returncode, output
+    assert output.count("1+0 records out") == 1, output
+    assert "--build-memory" in output, output
+    wait_until(lambda: server.attempt("pgrep 'buildah|busybox'").returncode == 1, "the build's processes exit", 60)
