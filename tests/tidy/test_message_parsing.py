@@ -29,6 +29,7 @@ OTHER_PROGRAMS = {
     "agent/drivers/docker/task.py",
     "cli/doctor/sandbox.py",
     "cli/framework/parser.py",
+    "features/applications/git/follow/remote.py",
     "features/databases/programs/member/plugin/safeguards.py",
     "features/databases/workflows/remote_backup.py",
     "features/swarm_migration/workflows/source.py",

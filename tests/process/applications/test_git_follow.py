@@ -158,6 +158,7 @@ def add_webhook_and_roll_back(shop: Shop) -> None:
     assert (shop.list_follows()[0].state, len(shop.admin.releases.list("shop"))) == ("deployed", count)
     assert shop.nodes.get(8080) == page != "v6"
     secret = shop.printed.split("Secret: ")[1].split()[0]
+    shop.admin.services.wait(shop.list_follows()[0].service)
     config = {"url": shop.list_follows()[0].webhook, "content_type": "json", "secret": secret}
     shop.gitea.call("POST", f"repos/{USER}/shop/hooks", type="gitea", active=True, events=["push"], config=config)
 

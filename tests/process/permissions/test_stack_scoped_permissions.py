@@ -437,6 +437,8 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     releases.SAVE_BUILD.name: lambda _: [releases.SaveBuildRequest(stack="prod", record=BuildRecord())],
     releases.LIST_BUILDS.name: lambda _: [releases.ListBuildsRequest(stack="prod", digests=("",))],
     releases.REPORT_REJECTION.name: lambda _: [releases.ReportRejectionRequest(stack="prod")],
+    follows.FOLLOW_BRANCH.name: lambda _: [follows.FollowRequest(stack="prod", url="http://127.0.0.1/prod.git")],
+    follows.UNFOLLOW_BRANCH.name: lambda _: [follows.UnfollowRequest(stack="prod")],
     follows.LIST_FOLLOWS.name: lambda _: [follows.ListFollowsRequest()],
     follows.RETRY_BRANCH.name: lambda _: [follows.RetryFollowRequest(stack="prod")],
     follows.REPORT_FOLLOWER.name: lambda _: [follows.FollowerReport(stack="prod", task_id="task")],
