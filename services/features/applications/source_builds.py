@@ -14,9 +14,9 @@ from swarmbus.features.applications.builders.architectures import (
     list_command_executables,
 )
 from swarmbus.features.applications.builders.build_step import select_credentials
-from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
 from swarmbus.features.applications.cluster_builds.dockerfile.client import build_dockerfile
+from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import (

@@ -16,11 +16,11 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
-from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.builders.python.settings_probe import open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.dockerfile import buildah
 from swarmbus.features.applications.cluster_builds.export import offer_image, offer_image_file
+from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.cluster_builds.jobs import (
     EVENT_BYTES_MAX,
     VERSION,
