@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.core.build_disks import BuildCache, choose_disk_size, select_cache_removals
+from swarmbus.agent.core.build_disks import BuildCache, can_reuse_cache, choose_disk_limit, select_cache_removals
 from swarmbus.agent.core.cleanup import Retention
 from swarmbus.agent.taskd.cgroups import LIMITS, CgroupHierarchy, TaskCgroups
 from swarmbus.agent.taskd.records import TaskSpec
@@ -16,15 +16,24 @@ GIB = 1 << 30
 BUILD = TaskSpec("t1", ("true",), memory_bytes=GIB, pids=9, background=True)
 
 
-@pytest.mark.parametrize(("free", "cached", "size"), [(9, 0, 6), (9, 8, 8), (9, 9, 6), (9, 4, 4), (9, 3, 6), (1, 5, 0)])
-def test_build_disk_keeps_cached_size_only_when_it_suits_free_space(free: int, cached: int, size: int) -> None:
-    assert choose_disk_size(20 * GIB, free * GIB, cached * GIB) == size * GIB
+@pytest.mark.parametrize(
+    ("first_free", "free", "is_reused"), [(15, 15, True), (15, 8, True), (9, 15, True), (15, 6, False), (8, 19, False)]
+)
+def test_build_cache_is_reused_while_it_leaves_enough_space(first_free: int, free: int, is_reused: bool) -> None:
+    size, limit = (choose_disk_limit(20 * GIB, each * GIB) for each in (first_free, free))
+    assert can_reuse_cache(limit, size, 2500 << 20) is is_reused
 
 
-def test_build_caches_share_tenth_of_disk() -> None:
-    caches = [BuildCache(3, "old.root", 50), BuildCache(2, "new.root", 60), BuildCache(1, "huge.root", 101)]
-    assert set(select_cache_removals(caches, 1000, Retention(), ())) == {"old.root", "huge.root"}
-    assert len(set(select_cache_removals(caches, GIB, Retention(is_urgent=True), ()))) == 3
+def test_small_server_retains_two_large_build_caches() -> None:
+    caches = [BuildCache(1, "ruby.confined", 2500 << 20), BuildCache(2, "next.confined", 1300 << 20)]
+    assert not set(select_cache_removals(caches, 18 * GIB, Retention(), ()))
+
+
+def test_build_caches_share_tenth_of_large_disk() -> None:
+    sizes = {"huge.root": 101, "new.root": 60, "old.root": 50}
+    caches = [BuildCache(age, name, size * GIB) for age, (name, size) in enumerate(sizes.items())]
+    assert set(select_cache_removals(caches, 1000 * GIB, Retention(), ())) == {"old.root", "huge.root"}
+    assert len(set(select_cache_removals(caches, 9000 * GIB, Retention(is_urgent=True), ()))) == 3
 
 
 def test_build_cache_is_removed_after_its_stack() -> None:

@@ -25,8 +25,10 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.system_commands import run_program
 
 IMAGE: Final = "build.ext4"
+BALLAST: Final = "ballast"
+"""A file that occupies the part of a reused file system beyond the build's limit. It takes no space on the node."""
 TIMEOUT_S: Final = 60.0
-_PROGRAMS: Final = ("mkfs.ext4", "losetup", "findmnt", "fstrim", "ionice")
+_PROGRAMS: Final = ("mkfs.ext4", "losetup", "findmnt", "fstrim", "fallocate", "ionice")
 _FORMAT: Final = (
     "mkfs.ext4", "-qF", "-m0", "-b4096", "-i8192", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init=1",
 )  # fmt: skip  # several items per line
@@ -39,7 +41,8 @@ _START: Final = f"""{_MOUNT}losetup --direct-io=on "$(findmnt -no SOURCE "$PWD")
 mkdir -p build cache/tmp; mkdir -m 1777 tmp; chown "$2:$2" build cache cache/tmp; chmod 755 build cache cache/tmp
 cd /; shift 2; exec "$@"
 """
-_FINISH: Final = f"{_MOUNT}sync -f .; fstrim .; cd ..; umount -n {BUILD_MOUNT_POINT}"
+_SHRINK: Final = f"fallocate -l {{}} {BALLAST}"
+_TRIM: Final = f"rm -f {BALLAST}; sync -f .; fstrim ."
 _STATE_OFFSET, _CLEANLY_UNMOUNTED = 1082, b"\1\0"
 """The field ``s_state`` of the ext4 superblock."""
 
@@ -74,9 +77,13 @@ class BuildDisks:
             if any(each.parent.name != task_dir.name for each in await asyncio.to_thread(self._list_active)):
                 raise api.Temporary("waiting for the node's previous build to stop", retry_after_s=0.5)
             try:
-                if not await asyncio.to_thread(self._take_cache, cache, task_dir):
+                excess = await asyncio.to_thread(self._take_cache, cache, task_dir)
+                if excess is None:
                     await _run(*_FORMAT, str(task_dir / IMAGE))
+                elif excess > 0:
+                    await _run_mounted(task_dir, _SHRINK.format(excess))
             except OSError as error:
+                (task_dir / IMAGE).unlink(missing_ok=True)
                 raise api.Rejected(f"cannot create the build's file system: {str(error) or 'timed out'}") from error
 
     async def release(self, cache: str, task_dir: Path) -> None:
@@ -85,7 +92,7 @@ class BuildDisks:
             image = task_dir / IMAGE
             if cache and image.exists():
                 with suppress(OSError):
-                    await _run("unshare", "--mount", SHELL, "-c", _FINISH, "sh", str(task_dir))
+                    await _run_mounted(task_dir, _TRIM)
                     await asyncio.to_thread(self._store_cache, cache, image)
             await asyncio.to_thread(image.unlink, missing_ok=True)
 
@@ -96,6 +103,8 @@ class BuildDisks:
 
     def free(self, retention: api.Retention) -> None:
         caches, now = [], self._clock.wall()
+        # A build that is still stopping stores its cache later, possibly for a stack that is already removed.
+        remembered = self._earlier_stacks if self._list_active() else set()
         for path in self._caches_dir.glob("*"):
             with suppress(FileNotFoundError):  # A build may take the cache at any time.
                 status = path.stat()
@@ -104,13 +113,13 @@ class BuildDisks:
         for name in build_disks.select_cache_removals(caches, size, retention, self._earlier_stacks):
             (self._caches_dir / name).unlink(missing_ok=True)
         if retention.stacks is not None:
-            self._earlier_stacks = set(retention.stacks)
+            self._earlier_stacks = remembered | retention.stacks
 
     def _list_active(self) -> list[Path]:
         return list(self._tasks_dir.glob(f"*/{IMAGE}"))
 
-    def _take_cache(self, cache: str, task_dir: Path) -> bool:
-        """Move a cache to a task and return True, or create an empty file of the right size."""
+    def _take_cache(self, cache: str, task_dir: Path) -> int | None:
+        """Move a cache to a task and return its size beyond the limit, or create an empty file and return None."""
         self._caches_dir.mkdir(0o700, exist_ok=True)
         task_dir.mkdir(0o700, exist_ok=True)
         (task_dir / BUILD_MOUNT_POINT).mkdir(exist_ok=True)
@@ -120,14 +129,16 @@ class BuildDisks:
             (self._caches_dir / cache).rename(image)
         image.touch(0o600)
         disk, status = shutil.disk_usage(task_dir), image.stat()
-        size = build_disks.choose_disk_size(disk.total, disk.free + status.st_blocks * BLOCK_BYTES, status.st_size)
-        if size < build_disks.DISK_BYTES_MIN:
+        used = status.st_blocks * BLOCK_BYTES
+        limit = build_disks.choose_disk_limit(disk.total, disk.free + used)
+        if limit < build_disks.DISK_BYTES_MIN:
             image.unlink()
             raise api.NoSpace(f"too little disk space for a build: the node has {format_size(disk.free)} free")
-        if size != status.st_size:
-            os.truncate(image, 0)
-            os.truncate(image, size)
-        return size == status.st_size
+        if build_disks.can_reuse_cache(limit, status.st_size, used):
+            return status.st_size - limit
+        os.truncate(image, 0)
+        os.truncate(image, limit)
+        return None
 
     def _store_cache(self, cache: str, image: Path) -> None:
         with image.open("rb") as file:
@@ -135,10 +146,13 @@ class BuildDisks:
             if os.pread(file.fileno(), 2, _STATE_OFFSET) != _CLEANLY_UNMOUNTED:
                 return
             os.fsync(file.fileno())
-        status = image.stat()
-        if status.st_blocks * BLOCK_BYTES <= status.st_size // 2:  # A fuller cache could make every build fail.
-            image.rename(self._caches_dir / cache)
-            self.free(api.Retention())
+        image.rename(self._caches_dir / cache)
+        self.free(api.Retention())
+
+
+async def _run_mounted(task_dir: Path, script: str) -> None:
+    script = f"{_MOUNT}{script}; cd ..; umount -n {BUILD_MOUNT_POINT}"
+    await _run("unshare", "--mount", SHELL, "-c", script, "sh", str(task_dir))
 
 
 async def _run(*command: str) -> None:

@@ -23,7 +23,7 @@ from swarmbus.agent.drivers import api
 from swarmbus.agent.drivers.isolation.confinement import BUILD_MOUNT_POINT
 from swarmbus.agent.drivers.isolation.process import IsolationSettings
 from swarmbus.agent.drivers.process.builds import network
-from swarmbus.agent.drivers.process.builds.disks import build_mount_command
+from swarmbus.agent.drivers.process.builds.disks import BALLAST, build_mount_command
 from swarmbus.agent.drivers.process.exec import read_task_processes
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.drivers.process.spec import DEFAULT_PATH, SWARMBUS_BIN_DIR
@@ -148,9 +148,11 @@ class BuildController(ProcessController):
 
     def _find_disk_problem(self, pid: int) -> str:
         with suppress(OSError):
-            own = os.statvfs(f"/proc/{pid}/root{self._directory.resolve()}/{BUILD_MOUNT_POINT}")
+            disk = Path(f"/proc/{pid}/root{self._directory.resolve()}/{BUILD_MOUNT_POINT}")
+            own = os.statvfs(disk)
             if own.f_bavail * own.f_frsize < _FULL_BYTES:
-                return f"it reached its disk limit of {format_size(own.f_blocks * own.f_frsize >> 20 << 20)}"
+                limit = own.f_blocks * own.f_frsize - sum(each.stat().st_size for each in disk.glob(BALLAST))
+                return f"it reached its disk limit of {format_size(limit >> 20 << 20)}"
             if own.f_files and not own.f_favail:
                 return f"it reached its disk limit of {own.f_files} files"
         # Other tasks may have used the space that was free when the build started.
