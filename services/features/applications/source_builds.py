@@ -20,6 +20,7 @@ from swarmbus.features.applications.cluster_builds.image_build import build_app_
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import (
+    is_open_to_operators,
     open_request,
     select_pins,
     select_variables,
@@ -126,7 +127,7 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
             result.runtimes,
             result.advice,
             result.pins,
-            is_trusted=not (isinstance(image, NodeImage) and source.is_confined),
+            is_trusted=not (isinstance(image, NodeImage) and await is_open_to_operators(context, source)),
         )
 
 

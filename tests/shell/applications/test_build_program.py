@@ -140,7 +140,9 @@ def test_node_is_released_before_next_directory_builds(node: LocalNode, is_dry_r
     assert node.steps == ["open", *["store"] * (not is_dry_run), "close", "open", "close"]
 
 
-@pytest.mark.parametrize(("isolation", "value"), [("confined", "dark"), ("none", "")])
+@pytest.mark.parametrize(
+    ("isolation", "value"), [("confined", "dark"), ("none", ""), ("confined, volumes: [/srv:/srv]", "")]
+)
 def test_operator_variable_reaches_only_confined_build(node: LocalNode, isolation: str, value: str) -> None:
     node.package('echo "theme=$THEME"', isolation=isolation, build="cluster")
     assert f"    theme={value}" in node.lines

@@ -225,3 +225,11 @@ def test_operator_cannot_mount_build_cache_or_remove_trusted_build() -> None:
         builds.request(OPERATOR, control.CREATE_SERVICE, control.CreateServiceRequest(spec=spec))
     with pytest.raises(PermissionDenied):
         builds.request(OPERATOR, control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=builds.service.id))
+
+
+@pytest.mark.parametrize(
+    ("is_trusted", "is_confined", "stack"), [(False, False, "site"), (True, True, "site"), (True, False, "")]
+)
+def test_only_trusted_unconfined_build_uses_cluster_store(is_trusted: bool, is_confined: bool, stack: str) -> None:
+    ((_, claim),) = list_builds(start_build(ADMIN, is_trusted=is_trusted, is_confined=is_confined).state)
+    assert (claim.is_trusted, claim.image_stack) == (is_trusted, stack)

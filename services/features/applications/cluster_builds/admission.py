@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds, read_claim
@@ -30,8 +28,6 @@ from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.model.syntax.value_parsing import format_size
-from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.state.state import StoreState
 
@@ -40,21 +36,18 @@ ITEMS_MAX: Final = 64
 _ALLOWED_ACTS: Final = tuple(RunCommand(argv=each, input=True) for each in (PROGRAM_COMMAND, EXPORT_COMMAND))
 
 
-def authorize_build(state: StoreState, user: User | None, needs: BuildNeeds) -> BuildNeeds:
-    """Return the needs that determine the node and the cache, or raise an error. ``user`` is None for an admin."""
+def authorize_build(state: StoreState, user: User | None, needs: BuildNeeds) -> None:
+    """Raise an error unless the user may start the build. ``user`` is None for an admin."""
     _validate(needs)
     if needs.kind is BuildKind.DOCKERFILE and (user is None or _may_build(user, needs.stack)):
         check_dockerfiles_allowed(state, needs.stack)
     if user is None:
-        # A confined application can be closed to operators too, who then must not supply its cache.
-        own = (x for x in Protection(state).services if get_stack_name(x) == needs.stack and is_app_process(x.spec))
-        return replace(needs, is_trusted=needs.is_trusted or any(is_confined(each.spec.task) for each in own))
+        return
     if not _may_build(user, needs.stack):
         scope = "has read-only access" if user.role is UserRole.VIEWER else f"is limited to {format_stacks(user)}"
         raise PermissionDenied(f"cannot build for stack {needs.stack}: {user.name} {scope}")
     if needs.is_trusted:
         raise PermissionDenied(f"cannot build an unconfined application: {user.name} is an operator, ask an admin")
-    return needs
 
 
 def _may_build(user: User, stack: str) -> bool:

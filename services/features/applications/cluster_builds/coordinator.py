@@ -105,8 +105,8 @@ class BuildCoordinator(Controller):
         try:
             async with self._starting:
                 if self._find(key) is None:
-                    user = find_user(self._state, context.caller.addr)
-                    needs = admission.authorize_build(self._state, user, request.needs)
+                    user, needs = find_user(self._state, context.caller.addr), request.needs
+                    admission.authorize_build(self._state, user, needs)
                     admission.resolve_secrets(self._state, user, needs)
                     now = self._requests.runtime.clock.monotonic()
                     choice = self._queue.poll(key, needs, self._list_candidates(needs), now)
@@ -117,7 +117,7 @@ class BuildCoordinator(Controller):
                         ticket=key.ticket,
                         node_id=choice.node.id,
                         is_trusted=needs.is_trusted,
-                        image_stack="" if request.needs.is_trusted else needs.stack,
+                        image_stack="" if needs.is_trusted and not needs.is_confined else needs.stack,
                     )
                     await self._create(context, replace(needs, memory=choice.memory_bytes), claim)
         finally:

@@ -26,7 +26,9 @@ class BuildKind(StrEnum):
 class BuildNeeds(Value, frozen=True, kw_only=True):
     stack: str
     is_trusted: bool = False
-    """Whether the image goes to the cluster's own store, from which it can run unconfined. This requires an admin."""
+    """Whether no operator may influence the build, which then has its own cache. This requires an admin."""
+    is_confined: bool = False
+    """Whether the image of a trusted build goes to the stack's store like any other, instead of the cluster's own."""
     kind: BuildKind = BuildKind.SOURCE
     architectures: tuple[str, ...] = ()
     """The acceptable architectures of the node, such as ``x86_64``. Empty accepts any."""

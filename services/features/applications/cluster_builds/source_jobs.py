@@ -23,7 +23,14 @@ from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.releases.interface.planning import SourceBuild, fetch_pins
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
+from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+
+
+async def is_open_to_operators(context: Context, source: SourceBuild) -> bool:
+    """Return whether operators may supply a build's variables, versions, and cache. A confined service can be admin-only."""
+    admin_only = await fetch_admin_only(context, source.owners)
+    return source.is_confined and (await context.is_operator() or not any(map(admin_only.describe, source.owners)))
 
 
 async def select_variables(
@@ -31,10 +38,10 @@ async def select_variables(
 ) -> tuple[dict[str, str], list[str]]:
     """Return a build's variables, and the names of those whose values are masked.
 
-    An operator's variable can run code, which is harmless only if both the build and its output are confined.
+    An operator's variable can run code, which is harmless only in a confined build of services that they can change.
     """
     stored = source.variables
-    untrusted = () if on_cluster and source.is_confined else stored.by_operators
+    untrusted = () if on_cluster and await is_open_to_operators(context, source) else stored.by_operators
     allowed = mask_variables(stored.environment, untrusted, is_operator=await context.is_operator())
     attached = {name for spec in source.owners for each in list_attachments(spec) for name in each.variables}
     env = select_build_variables(source.owners, allowed, dict(source.build.args), attached)
@@ -43,7 +50,7 @@ async def select_variables(
 
 async def select_pins(context: Context, source: SourceBuild, *, on_cluster: bool) -> dict[str, str]:
     """Return the versions to reuse. Another version of a package runs other code, so the rule for variables applies."""
-    is_harmless = (on_cluster and source.is_confined) or await context.is_operator()
+    is_harmless = (on_cluster and await is_open_to_operators(context, source)) or await context.is_operator()
     return await fetch_pins(context, source.owners, needs_trust=not is_harmless)
 
 
@@ -94,7 +101,8 @@ async def start_source_job(
     constraints = [set(each.task.placement.constraints) for each in source.owners]
     needs = BuildNeeds(
         stack=source.stack,
-        is_trusted=not source.is_confined,
+        is_trusted=not await is_open_to_operators(context, source),
+        is_confined=source.is_confined,
         architectures=tuple(target.nodes),
         constraints=tuple(sorted(set.intersection(*constraints))),
         memory=source.options.build_memory_bytes,
