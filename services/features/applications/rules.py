@@ -11,6 +11,5 @@ from swarmbus.features.applications.objects import BUILD_LABEL, FOLLOWER_LABEL
 PART = RulesPart(
     reserved_labels={BUILD_LABEL: ADMINS_ONLY, FOLLOWER_LABEL: ADMINS_ONLY},
     restore_object=pause_restored_follow,
-    check_service_spec=admission.check_service_spec,
     authorize_task_access=admission.authorize_task_access,
 )

@@ -233,3 +233,15 @@ def test_operator_cannot_mount_build_cache_or_remove_trusted_build() -> None:
 def test_only_trusted_unconfined_build_uses_cluster_store(is_trusted: bool, is_confined: bool, stack: str) -> None:
     ((_, claim),) = list_builds(start_build(ADMIN, is_trusted=is_trusted, is_confined=is_confined).state)
     assert (claim.is_trusted, claim.image_stack) == (is_trusted, stack)
+
+
+def test_operator_can_remove_build_of_own_stack_only() -> None:
+    builds = Builds(*list_objects(start_build(OPERATOR, stack="prod").state))
+    for user in (SITE_OPERATOR, VIEWER):
+        with pytest.raises((NotFound, PermissionDenied)):
+            builds.request(user, control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=builds.service.id))
+    builds = Builds(*list_objects(start_build(ADMIN).state))
+    resources = set(builds.state.resources)
+    builds.request(SITE_OPERATOR, control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=builds.service.id))
+    assert not builds.state.services
+    assert set(builds.state.resources) == resources, "the operator must not get a grant to create the service again"

@@ -63,8 +63,6 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether services are still to be restored, so that a stack without any must retain its history."""
     check_secret_change: Callable[[StoreView, Secret], None] = lambda view, secret: None
     """Raises a SwarmError if a secret must not be rotated or removed, even by an admin."""
-    check_service_spec: Callable[[ServiceSpec], None] = lambda spec: None
-    """Raises a SwarmError if no request may write or replace a spec, not even an admin's."""
     authorize_task_access: Callable[[SpecVersion, Act, User | None], bool] = lambda version, act, user: False
     """Returns True to allow an exec session, or False to apply the core's rules. It can deny even an admin."""
     find_system_secrets: Callable[[StoreView], Mapping[str, str]] = lambda view: {}

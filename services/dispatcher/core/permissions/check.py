@@ -69,6 +69,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_engine, get_volume_key
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.app_variables import UNCHANGED_RECORD_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.build_tasks import is_build_task, is_untrusted_build
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE
@@ -112,7 +113,7 @@ class PermissionCheck:
         """
         if self._user is None:
             result = handler()
-            self._check_feature_rules(request, result)
+            self._check_not_build(request, result)
             return replace(
                 result, ops=(*result.ops, *self._revoke_grants(request, result), *self._restore_record(request, result))
             )
@@ -142,15 +143,17 @@ class PermissionCheck:
                 records |= {each.id: each for each in build_operator_record(state, new)}
             if isinstance(old, Service) and isinstance(new, Service | None) and op.id == getattr(result.obj, "id", ""):
                 grants = self._record_dropped_grant(old, new)
-        self._check_feature_rules(request, result)
+        self._check_not_build(request, result)
         ops = (build_update_op(each) if each.meta.version else create(each) for each in records.values())
         return replace(result, ops=(*result.ops, *ops, *grants))
 
-    def _check_feature_rules(self, request: object, result: RequestResult) -> None:
+    def _check_not_build(self, request: object, result: RequestResult) -> None:
         if isinstance(request, CreateServiceRequest | UpdateServiceRequest) and isinstance(result.obj, Service):
-            for part in load_parts(RulesPart):
-                part.check_service_spec(self._state.services.get(result.obj.id, result.obj).spec)
-                part.check_service_spec(result.obj.spec)
+            for each in (self._state.services.get(result.obj.id, result.obj), result.obj):
+                if is_build_task(each.spec.task) and has_leader_label(each.spec.annotations):
+                    raise PermissionDenied(
+                        f"service {each.name} is a build, which only the leader can create or change"
+                    )
 
     def _restore_record(self, request: object, result: RequestResult) -> Iterator[Op]:
         is_written = result.ops and isinstance(request, CreateServiceRequest | UpdateServiceRequest)
@@ -324,6 +327,8 @@ class PermissionCheck:
             yield f"volume {name} is a host volume"
 
     def _judge_service(self, name: str, old: Service | None, new: Service | None) -> Iterator[str]:
+        if old is not None and new is None and is_untrusted_build(old.spec.task):
+            return  # Removing a stack also cancels its build.
         protection = self._protection
         if old is not None and (classify_system_task(old.spec) is not None or has_leader_label(old.spec.annotations)):
             # Scaling a backup job stops its backups, and each restart can prune an older backup.

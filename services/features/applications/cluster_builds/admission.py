@@ -17,7 +17,6 @@ from swarmbus.features.applications.cluster_builds.messages import (
     BuildKind,
     BuildNeeds,
 )
-from swarmbus.features.applications.objects import BUILD_LABEL
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import Act, Measure, RunCommand
 from swarmbus.kit.model import specs
@@ -102,13 +101,6 @@ def _check_only_admins_write(state: StoreState, secret: Secret) -> None:
         reason = "must not be a secret that operators can change, because only admins can change the application"
         hint = "use a secret outside their stacks, or deploy with --build local and set the variable in your shell"
         raise InvalidArgument.at("--build-secret", reason, secret.name, hint)
-
-
-def check_service_spec(spec: specs.ServiceSpec) -> None:
-    if BUILD_LABEL in spec.annotations.labels:
-        raise PermissionDenied(
-            f"service {spec.annotations.name} is a build, which only the leader can create or change"
-        )
 
 
 def authorize_task_access(version: SpecVersion, act: Act, user: User | None) -> bool:

@@ -40,5 +40,10 @@ def is_root_build(task: TaskSpec) -> bool:
     return task.driver_options.get(BUILD_OPTION, "").endswith((".root", ".trusted-root"))
 
 
+def is_untrusted_build(task: TaskSpec) -> bool:
+    """Return whether an operator of the stack could have started a build."""
+    return task.driver_options.get(BUILD_OPTION, "").endswith((".confined", ".root"))
+
+
 def get_cache_stack(cache: str) -> str:
     return cache.rpartition(".")[0]
