@@ -18,13 +18,13 @@ from swarmbus.kit.messages import control
 from swarmbus.kit.messages.exec import Attach, ForwardPort, OpenExec, ReadFiles, RunCommand, WriteFiles
 from swarmbus.kit.messages.extensions import CREATE_RESOURCE, CreateResourceRequest
 from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
-from swarmbus.kit.model.objects import Object, Resource, Secret, Service
+from swarmbus.kit.model.objects import NodeStatus, Object, Resource, Secret, Service
 from swarmbus.kit.model.objects_part import list_system_secret_types
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import SecretSpec
-from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, is_root_build
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, is_root_build
 from tests.support.components.user_requests import (
     CLUSTER,
     OPERATOR,
@@ -245,3 +245,9 @@ def test_operator_can_remove_build_of_own_stack_only() -> None:
     builds.request(SITE_OPERATOR, control.REMOVE_SERVICE, control.RemoveServiceRequest(service_id=builds.service.id))
     assert not builds.state.services
     assert set(builds.state.resources) == resources, "the operator must not get a grant to create the service again"
+
+
+def test_build_is_separated_from_other_nodes() -> None:
+    builds = Builds(replace(create_build_node("n2"), status=NodeStatus(addr="10.77.0.2")))
+    builds.start(SITE_OPERATOR)
+    assert builds.service.spec.task.driver_options[NODES_OPTION].split() == ["10.77.0.2"]

@@ -40,7 +40,7 @@ from swarmbus.agent.drivers.process import task as process_task
 from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requirement
 from swarmbus.agent.drivers.process.builds.task import BuildController
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
-from swarmbus.agent.drivers.process.spec import BUILD_CACHE, OPTIONS
+from swarmbus.agent.drivers.process.spec import BUILD_OPTIONS, OPTIONS
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.state_access import grant_earlier_tasks_access, grant_tasks_access
 from swarmbus.agent.drivers.process.storage import ProcessStorage
@@ -137,7 +137,7 @@ class ProcessDriver:
         )
 
     def options(self) -> tuple[Option, ...]:
-        return (*OPTIONS, BUILD_CACHE)
+        return (*OPTIONS, *BUILD_OPTIONS)
 
     async def fingerprint(self) -> AsyncGenerator[Fingerprint]:
         """Yield the driver's health and the resource limits that taskd can't enforce.

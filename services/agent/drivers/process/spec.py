@@ -47,7 +47,7 @@ from swarmbus.agent.taskd.records import LOG_BYTES_MAX, LOG_FILES_MAX, TaskSpec,
 from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Mount, Ulimit
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
-from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_problems, is_confined
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
@@ -68,8 +68,9 @@ OPTIONS: Final = (
         name="log_files_max", kind=OptionKind.INTEGER, default=str(LOG_FILES_MAX), meaning="number of log files to keep"
     ),
 )
-BUILD_CACHE: Final = Option(
-    name=BUILD_OPTION, kind=OptionKind.TEXT, default="", meaning="name of the cache of a build; set by the leader"
+BUILD_OPTIONS: Final = (
+    Option(name=BUILD_OPTION, kind=OptionKind.TEXT, default="", meaning="cache of a build; set by the leader"),
+    Option(name=NODES_OPTION, kind=OptionKind.TEXT, default="", meaning="hosts closed to a build; set by the leader"),
 )
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SWARMBUS_BIN_DIR: Final = Path(sys.executable).parent
@@ -291,7 +292,7 @@ def parse_stop_signal(container: ContainerSpec) -> int:
 
 def parse_log_limits(options: Mapping[str, str]) -> tuple[int, int]:
     """Return the maximum size and number of log files. Raises Unsupported or Rejected."""
-    values = read_options(DRIVER, (*OPTIONS, BUILD_CACHE), options)
+    values = read_options(DRIVER, (*OPTIONS, *BUILD_OPTIONS), options)
     bytes_max, files_max = int(values["log_bytes_max"]), int(values["log_files_max"])
     if bytes_max < LOG_BYTES_MIN or files_max < LOG_FILES_MIN:
         raise Rejected(f"driver_options: logs need at least {LOG_FILES_MIN} files of {LOG_BYTES_MIN} bytes")

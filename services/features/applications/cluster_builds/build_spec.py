@@ -17,7 +17,7 @@ from swarmbus.kit.model.objects import Network, Service, get_stack_name
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.build_tasks import BuildTrust, as_build_task
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND, ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
@@ -69,17 +69,19 @@ def create_build_spec(
     unique: str,
 ) -> specs.ServiceSpec:
     """Return the spec of a build. ``needs`` has the memory limit that the leader chose."""
+    trust = "trusted" if needs.is_trusted else "confined"
+    if needs.kind is BuildKind.DOCKERFILE:
+        trust = "trusted-root" if needs.is_trusted else "root"
+    nodes = " ".join(each.status.addr for each in view.nodes.values() if not each.status.archived)
     task = specs.TaskSpec(
         driver="process",
+        driver_options={BUILD_OPTION: f"{needs.stack}.{trust}", NODES_OPTION: nodes},
+        resources=specs.ResourceRequirements(limits=specs.Resources(memory_bytes=needs.memory)),
         container=specs.ContainerSpec(command=IDLE_COMMAND, isolation=CONFINED, secrets=secrets, stop_signal="SIGKILL"),
         restart=specs.RestartPolicy(condition=RestartCondition.NONE),
         placement=specs.Placement(constraints=(f"node.id=={claim.node_id}",)),
         networks=(specs.NetworkAttachmentConfig(target=network),),
     )
-    trust: BuildTrust = "trusted" if needs.is_trusted else "confined"
-    if needs.kind is BuildKind.DOCKERFILE:
-        trust = "trusted-root" if needs.is_trusted else "root"
-    task = as_build_task(task, needs.stack, trust, needs.memory)
     name = f"{needs.stack[:48]}_build-{unique[:8]}"
     labels = {STACK_LABEL: needs.stack, ONE_OFF_LABEL: name, BUILD_LABEL: msgspec.json.encode(claim).decode()}
     # A service without the expiry label would make a preview environment permanent.

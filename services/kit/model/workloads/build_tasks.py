@@ -5,15 +5,14 @@ A driver option marks them. Operators can't set driver options, and a node of an
 
 from __future__ import annotations
 
-from typing import Final, Literal
-
-from msgspec.structs import replace
+from typing import Final
 
 from swarmbus.kit.model.specs import TaskSpec
 
-BuildTrust = Literal["confined", "trusted", "root", "trusted-root"]
 BUILD_OPTION: Final = "build_cache"
-"""The option's value names the task's cache, as ``STACK.TRUST``."""
+"""The option's value names the task's cache, as ``STACK.TRUST``: confined, trusted, root, or trusted-root."""
+NODES_OPTION: Final = "build_nodes"
+"""The addresses of the cluster's nodes, separated by spaces. Each serves the published ports of every stack."""
 CACHE_DIR: Final = "/cache"
 """The directory that the next build with the same cache may find again."""
 SCRATCH_DIR: Final = "/build"
@@ -23,12 +22,6 @@ BUILD_REQUIREMENTS: Final = (
     "a node can build if it can confine native processes, and has e2fsprogs, loop devices, and the cpu, memory, and "
     "pids cgroup controllers"
 )
-
-
-def as_build_task(task: TaskSpec, stack: str, trust: BuildTrust, memory_bytes: int) -> TaskSpec:
-    """Mark a native process as a build. It must be confined, and have an overlay network."""
-    resources = replace(task.resources, limits=replace(task.resources.limits, memory_bytes=memory_bytes))
-    return replace(task, driver_options={**task.driver_options, BUILD_OPTION: f"{stack}.{trust}"}, resources=resources)
 
 
 def is_build_task(task: TaskSpec) -> bool:

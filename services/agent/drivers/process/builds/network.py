@@ -1,10 +1,13 @@
-"""Lets a build reach package registries as its node does, and separates it from the node and from other builds."""
+"""Lets a build reach package registries as its node does, and separates it from the nodes and from other builds."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
+import socket
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -50,17 +53,27 @@ def write_registry_files(task_dir: Path) -> None:
         hosts.writelines(f"{each}\n" for each in entries)
 
 
-async def restrict_network(network: TaskNetworkNamespace) -> None:
-    """Reject connections to the build, and from it to the node's ports, except for websites and mirrors."""
+async def restrict_network(network: TaskNetworkNamespace, nodes: Iterable[str]) -> None:
+    """Reject connections to the build, and from it to the nodes' ports, except for websites and mirrors."""
     urls = " ".join(value for name, value in _read_settings().items() if name.upper() != "NO_PROXY")
     ports = {80, 443, *(port for port in map(int, re.findall(r":(\d+)(?=[/,| ]|$)", urls)) if port < 1 << 16)}
     try:
         devices = json.loads(await run("ip", "-4", "-j", "address"))
         node = {each["local"] for device in devices for each in device.get("addr_info", ())}
+        node.update(*await asyncio.gather(*map(_resolve_host, nodes)))
         rules = _RULES.format(ports=",".join(map(str, ports)), node=",".join(node))
         await run("nft", "-f", "-", input_text=rules, namespace=str(network.path))
     except SystemCommandFailed as error:
         raise api.Failed(f"cannot restrict the build's network: {error}") from error
+
+
+async def _resolve_host(host: str) -> set[str]:
+    """Return a host's IPv4 addresses, if any. The network of builds has no IPv6."""
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, family=socket.AF_INET)
+    except (OSError, ValueError):
+        return set()
+    return {str(each[4][0]) for each in found}
 
 
 def _read_settings() -> dict[str, str]:

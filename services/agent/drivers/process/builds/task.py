@@ -32,7 +32,14 @@ from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, read_counter
 from swarmbus.agent.taskd.records import TaskSpec
 from swarmbus.kit.model.syntax.value_parsing import format_size
-from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, CACHE_DIR, PROCESSES_MAX, SCRATCH_DIR, is_root_build
+from swarmbus.kit.model.workloads.build_tasks import (
+    BUILD_OPTION,
+    CACHE_DIR,
+    NODES_OPTION,
+    PROCESSES_MAX,
+    SCRATCH_DIR,
+    is_root_build,
+)
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.dynamic_users import derive_user_id
 
@@ -52,9 +59,9 @@ class BuildController(ProcessController):
         return super()._require_bundle().spec.task.driver_options[BUILD_OPTION]
 
     async def start(self) -> api.Handle:
-        namespace = get_task_network_namespace(self._require_bundle())
+        namespace = get_task_network_namespace(bundle := self._require_bundle())
         assert namespace is not None, "a confined task has a network namespace"
-        await network.restrict_network(namespace)
+        await network.restrict_network(namespace, bundle.spec.task.driver_options.get(NODES_OPTION, "").split())
         return await super().start()
 
     async def wait(self) -> api.Exit:
