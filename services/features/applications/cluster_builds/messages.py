@@ -52,7 +52,6 @@ class BuildStatus(Value, frozen=True, kw_only=True):
     task_id: TaskId | None = None
     """Set once the task is running."""
     node_name: str = ""
-    architecture: str = ""
     memory_bytes: int = 0
     waits_for: str = ""
     """The reason that the build is queued."""

@@ -19,7 +19,7 @@ from swarmbus.features.applications.builders.architectures import TargetArchitec
 from swarmbus.features.applications.builders.python.settings_probe import open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.dockerfile import buildah
-from swarmbus.features.applications.cluster_builds.export import offer_image, offer_image_file
+from swarmbus.features.applications.cluster_builds.export import offer_image
 from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.cluster_builds.jobs import (
     EVENT_BYTES_MAX,
@@ -153,7 +153,7 @@ def _run_dockerfile_job(job: DockerfileJob, directory: Path, channel: _Channel) 
     request = RuntimeRequest(cache=get_cache_directory(), clock=SystemClock(), report=channel.report)
     with limit_task_cache(request.cache, Path.home()):
         archive, result = buildah.build_image(job, directory, request, partial(channel.report, is_output=True))
-    offer_image_file(result.image_id, archive)
+    offer_image(result.image_id, archive)
     channel.send(result)
 
 
@@ -191,7 +191,9 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
     task = Toolchain(summary="", host_env=heap | channel.secrets, secrets=names, cache_key=" ".join(names))
     with limit_task_cache(request.cache, Path.home()):
         image, result = build_app_image(request, job.executables, [task])
-    offer_image(image.image_id, resources.enter_context(resources.enter_context(image).open_archive()))
+    archive = resources.enter_context(resources.enter_context(image).open_archive())
+    archive.flush()
+    offer_image(image.image_id, Path(f"/proc/{os.getpid()}/fd/{archive.fileno()}"))
     channel.send(replace(result, warnings=tuple(map(channel.mask, result.warnings))))
 
 

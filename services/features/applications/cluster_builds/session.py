@@ -13,7 +13,6 @@ from swarmbus.features.applications.cluster_builds import messages
 from swarmbus.features.applications.cluster_builds.messages import DURATION_S_MAX, BuildNeeds, BuildStatus
 from swarmbus.kit.errors import Details, FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.messages.exec import RunCommand
-from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
@@ -34,9 +33,7 @@ class ClusterBuild:
     def __init__(self, context: Context, ticket: str, status: BuildStatus, session: ExecSession) -> None:
         self._context = context
         self._ticket = ticket
-        self.task_id = status.task_id or TaskId("")
         self.node_name = status.node_name
-        self.architecture = status.architecture
         self.memory_bytes = status.memory_bytes
         self.session = session
 

@@ -46,7 +46,6 @@ def describe_build(view: StoreView, service: Service, claim: BuildClaim, now: fl
     return BuildStatus(
         task_id=task.id if task is not None and state is TaskState.RUNNING else None,
         node_name=node.name,
-        architecture=node.description.platform.architecture,
         memory_bytes=service.spec.task.resources.limits.memory_bytes,
         failure=failure,
         is_temporary=is_temporary,
