@@ -141,7 +141,7 @@ def test_node_is_released_before_next_directory_builds(node: LocalNode, is_dry_r
 
 
 @pytest.mark.parametrize(
-    ("isolation", "value"), [("confined", "dark"), ("none", ""), ("confined, volumes: [/srv:/srv]", "")]
+    ("isolation", "value"), [("confined", "dark"), ("none", ""), ("confined, oom_score_adj: -1", "")]
 )
 def test_operator_variable_reaches_only_confined_build(node: LocalNode, isolation: str, value: str) -> None:
     node.package('echo "theme=$THEME"', isolation=isolation, build="cluster")
