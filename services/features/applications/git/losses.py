@@ -65,9 +65,9 @@ def _list_settings(spec: ServiceSpec, stored: AppVariables) -> Iterator[tuple[st
         if name not in provided and not name.startswith("SWARMBUS_"):
             yield f"variable {name}", rf"{re.escape(name)}[\"':= ]+{re.escape(value)}"
     values = [("secret", x.target.name) for x in container.secrets]
-    values += [("config", x.target.name.lstrip("/")) for x in container.configs]
+    values += [("config", x.target.name.lstrip("/")) for x in container.configs if x.target]
     if not is_app_process(spec) and (tag := split_image(container.image)[1]) != "latest":
-        values.append(("image tag", tag or ""))
+        values.append(("image tag", tag))
     for port in (effective_port(each, spec.annotations.labels) for each in spec.endpoint.ports):
         values += [("port", str(port.published_port or "")), *(("domain", x) for x in list_hostnames(port.ingress))]
     yield from ((f"{kind} {value}", re.escape(value)) for kind, value in values if value)
