@@ -71,7 +71,7 @@ def _extract_files(
     package: Path, prefix: Path, locate: Callable[[str], str]
 ) -> tuple[list[tuple[Path, dict[str, str]]], list[str]]:
     """Extract each member for which ``locate`` returns a path. Return the files with their metadata, and entry points."""
-    entries, entry_points, files, prefix = {}, [], {}, prefix.resolve()
+    entries, entry_points, files, prefix = {}, list[str](), {}, prefix.resolve()
     for archive, member in _read_members(package):
         if member.name == "info/paths.json" and (file := archive.extractfile(member)) is not None:
             entries = {each["_path"]: each for each in json.load(file)["paths"]}
