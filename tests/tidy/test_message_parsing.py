@@ -30,6 +30,7 @@ OTHER_PROGRAMS = {
     "cli/doctor/sandbox.py",
     "cli/framework/parser.py",
     "features/applications/git/follow/remote.py",
+    "features/applications/cluster_builds/dockerfile/buildah.py",
     "features/databases/programs/member/plugin/safeguards.py",
     "features/databases/workflows/remote_backup.py",
     "features/swarm_migration/workflows/source.py",
