@@ -157,10 +157,14 @@ def _add_serve_arguments(parser: CommandParser) -> None:
 async def _serve(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.applications.git.follow.follower import Follower  # noqa: PLC0415 - only tasks need it
 
+    def log(text: str) -> None:
+        context.output.print_lines(text)
+        context.output.flush()
+
     if not (secrets := os.environ.get("SWARMBUS_SECRETS_DIR")):
         raise FailedPrecondition("only the cluster runs this command: use `swarmctl git follow`")
     async with Client(Path(secrets, FOLLOWER_CREDENTIAL)) as client:
-        follower = Follower(client, flags.app, flags.task, context.output.print_lines)
+        follower = Follower(client, flags.app, flags.task, log)
         if port := os.environ.get("PORT"):
             await asyncio.start_server(follower.webhook.serve, port=int(port))
         await follower.run()
