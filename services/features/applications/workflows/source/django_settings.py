@@ -89,8 +89,8 @@ async def fetch_django_needs(
                 outputs[line] = (await job.read(ProbeOutput)).output
 
     async with open_request(context, source, report) as opened:
-        is_process = not build.packages and await asyncio.to_thread(find_packages_process, build.folder, file.services)
-        request = replace(opened, packages=()) if is_process else opened
+        process = await asyncio.to_thread(find_packages_process, build.folder, file.services)
+        request = replace(opened, packages=()) if process and not build.packages else opened
         if request.is_set("DISABLE_COLLECTSTATIC") or await asyncio.to_thread(find_manage_script, request) is None:
             return declared
         try:  # The build that follows reports why it runs where it does.
