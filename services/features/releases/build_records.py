@@ -17,6 +17,8 @@ from swarmbus.kit.model.value import Value
 
 PACKED_BYTES_MAX: Final = 48 << 10
 """The size limit of a log after compression, and that of the versions."""
+_PACKED_LOG_BYTES: Final = 16 << 10
+"""The size to which a log is shortened, because every manager has it in memory and in each snapshot."""
 _PIN_KEY: Final = re.compile(r"[\w ().,+-]+#\w+", re.ASCII)
 _PIN_VALUE: Final = re.compile(r"[\w .+!=-]*", re.ASCII)
 
@@ -43,7 +45,7 @@ class BuildRecord(Value, frozen=True, kw_only=True):
 
 
 def pack_build(digest: str, log: str, pins: Mapping[str, str], *, is_trusted: bool = False) -> BuildRecord:
-    while len(packed := zlib.compress(log.encode())) > PACKED_BYTES_MAX:
+    while len(packed := zlib.compress(log.encode())) > _PACKED_LOG_BYTES:
         log = shorten_log(log, len(log) - 1)
     packed_pins = zlib.compress(msgspec.json.encode(dict(pins), order="sorted"))
     return BuildRecord(digest=digest, packed_log=packed, packed_pins=packed_pins, is_trusted=is_trusted)

@@ -29,6 +29,7 @@ from swarmbus.features.releases.workflows.planning import change_text
 from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.legacy_text import format_actor
 from swarmbus.kit.model.syntax.image_names import format_image, is_in_builtin_registry
@@ -128,6 +129,7 @@ class StackHandlers:
         # The current release is a target only after a manual change of an image.
         is_running = current is not None and all(images.get(name) == image for name, image in current.images.items())
         targets = list_setting_targets(history)
+        may_read_builds = self._context.require_caller(request).role is not UserRole.VIEWER
         rows = [
             {
                 "id": each.id,
@@ -138,7 +140,9 @@ class StackHandlers:
                 "commit_message": "" if each.is_partial else each.commit_message,
                 "state": each.state,
                 "failed_services": each.failed_services,
-                "has_build": not each.is_partial and any(map(is_in_builtin_registry, each.images.values())),
+                "has_build": may_read_builds
+                and not each.is_partial
+                and any(map(is_in_builtin_registry, each.images.values())),
                 "is_current": each is current,
                 "is_target": each.number in targets
                 or (each.can_restore and each.state in _TARGET_STATES and not (each is current and is_running)),

@@ -28,7 +28,8 @@ PART = MethodsPart(
             is_serialized=True,  # Concurrent records could exceed the stack's limit.
             is_self_authorizing=True,
         ),
-        FeatureMethod(call=messages.LIST_BUILDS, role=UserRole.VIEWER, stack_access=StackAccess.OWN_STACK),
+        # A log has the build's command lines, which can contain the values of variables.
+        FeatureMethod(call=messages.LIST_BUILDS, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.FOLLOW_RELEASE, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.GET_RELEASE, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.LIST_RELEASES, role=UserRole.VIEWER, stack_access=StackAccess.OWN_STACK),

@@ -238,8 +238,8 @@ def test_build_logs_are_shown_as_text(site: Site, browser: Browser, tmp_path: Pa
     site.node.swarmctl("stack", "deploy", f"--compose-file={tmp_path}/0.yaml", "built", code=1)
     assert "<b>broken</b>" in site.node.swarmctl("logs", "--build", "built")
     assert "no build log for release 9" in site.node.swarmctl("logs", "--release=9", "built", code=3)
-    assert {site.get(role, "/ui/releases/built/1/build")[0] for role in ("", "other")} <= {400, 401, 403}
-    with site.open(browser, "viewer", "stack/built/releases") as page:
+    assert {site.get(role, "/ui/releases/built/1/build")[0] for role in ("", "other", "viewer")} <= {400, 401, 403}
+    with site.open(browser, "admin", "stack/built/releases") as page:
         for title, text in {
             "Build log and versions": "<b>compiled</b>",
             "The last build failed": "<b>broken</b>",

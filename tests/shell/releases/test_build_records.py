@@ -92,12 +92,13 @@ def test_log_and_versions_follow_image(run: Any, source: Path) -> None:
     run(test)
 
 
-@pytest.mark.parametrize("error", [Unimplemented, Unavailable])
+@pytest.mark.parametrize("error", [Unimplemented, PermissionDenied, Unavailable])
 def test_deployment_continues_when_log_cannot_be_saved(
     run: Any, source: Path, monkeypatch: pytest.MonkeyPatch, error: Any
 ) -> None:
     monkeypatch.setattr(Releases, "save_build", AsyncMock(side_effect=error("no")))
-    monkeypatch.setattr(Releases, "list_builds", AsyncMock(side_effect=Unimplemented("no")))
+    if error is not Unavailable:
+        monkeypatch.setattr(Releases, "list_builds", AsyncMock(side_effect=error("no")))
 
     async def test(blog: Blog) -> None:
         assert ("were not saved" in await deploy(blog, source, "true")) == (error is Unavailable)
@@ -140,8 +141,8 @@ def test_build_records_are_limited_to_users_of_stack(run: Any) -> None:
                 await releases.save_build("shop", record)
         with acting_as("ana"), pytest.raises(InvalidArgument, match="not in the stack"):
             await releases.read_build_log("shop")
-        with acting_as("viewer"):
-            assert "text" in await releases.read_build_log("shop")
+        with acting_as("viewer"), pytest.raises(PermissionDenied):
+            await releases.read_build_log("shop")
         assert [x.spec.payload for x in await blog.client.resources.list(Filters(kinds=(BUILD_KIND,)))] == [b""]
 
     run(test)
@@ -178,7 +179,7 @@ def test_long_log_retains_start_and_end() -> None:
         log.add(text)
     record = pack_build("", log.text, {})
     assert len(log.text) <= LOG_LENGTH_MAX
-    assert len(record.packed_log) <= PACKED_BYTES_MAX
+    assert len(record.packed_log) <= 16 << 10
     assert record.unpack_log().startswith("https://***@example.org\n")
     assert record.unpack_log().endswith("\nend\n")
 

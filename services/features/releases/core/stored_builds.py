@@ -30,7 +30,7 @@ from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
 
-BYTES_PER_STACK_MAX: Final = 1 << 20
+BYTES_PER_STACK_MAX: Final = 256 << 10
 """The limit for trusted records and, separately, for the others, so that operators can't displace an admin's."""
 UNDEPLOYED_STACKS_MAX: Final = 20
 """The number of stacks without a release whose failed build is retained."""
