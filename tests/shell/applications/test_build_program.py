@@ -170,6 +170,14 @@ def test_build_secret_stays_out_of_log_and_image(node: LocalNode, name: str) -> 
     assert "    ***" in node.lines
 
 
+def test_changed_build_secret_repeats_build(node: LocalNode) -> None:
+    images = set()
+    for value in ("trial-key", "paid-key"):
+        (node.directory / "license").write_text(value)
+        images.update(node.package("echo $LICENSE | cksum > edition", build_secrets=("license",)))
+    assert len(images) == 2
+
+
 def test_auto_uses_node_when_compiler_is_missing(node: LocalNode) -> None:
     with pytest.raises(FailedPrecondition, match="--build cluster"):
         node.package(NEEDS_COMPILER, build="local")

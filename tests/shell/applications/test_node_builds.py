@@ -19,6 +19,7 @@ from swarmbus.features.applications.builders.binaries import check_native_module
 from swarmbus.features.applications.builders.node import language
 from swarmbus.features.applications.builders.node.distributions import NodeInstallation
 from swarmbus.features.applications.builders.node.fixed_port import with_port_redirection
+from swarmbus.features.applications.builders.node.install_variables import select_install_variables
 from swarmbus.features.applications.builders.node.language import prepare_node
 from swarmbus.features.applications.builders.node.native_modules import list_native_module_remedies
 from swarmbus.features.applications.builders.node.package_managers import (
@@ -564,3 +565,9 @@ def test_nodejs_keeps_version_of_release_if_declaration_allows(tmp_path: Path) -
     assert prepare_node(replace(request, updates_runtimes=True)).version == "Node.js 22.2.0"
     write_files(request.directory, package(engines={"node": ">=22"}))
     assert prepare_node(request).version == "Node.js 22.2.0"
+
+
+@pytest.mark.parametrize("lock", ["chromedriver@^120:", '{"dependencies": {"chromedriver": {}}}'])
+def test_variable_of_any_package_repeats_installation_when_lock_omits_scripts(lock: str) -> None:
+    env = {"CHROMEDRIVER_VERSION": "121", "GREETING": "hi"}
+    assert select_install_variables(env, lock, "") == ("CHROMEDRIVER_VERSION",)

@@ -40,7 +40,7 @@ from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import READ_BYTES
-from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.operations.packages.build_cache import compute_cache_key, get_cache_directory
 from swarmbus.operations.packages.runtime_request import RuntimeRequest
 
 _TEXT_LENGTH_MAX: Final = 64 << 10
@@ -185,10 +185,10 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
                 output = probe(msgspec.json.decode(line, type=dict[str, str]))
                 channel.send(ProbeOutput(output and output[-EVENT_BYTES_MAX // 2 :]))
         return
-    # These variables aren't in the cache key, because the limit differs for each build.
+    # The heap size isn't in the cache key, because the limit differs for each build.
     heap = {"NODE_OPTIONS": f"--max-old-space-size={int(job.memory_bytes * _HEAP_SHARE) >> 20}"}
-    names = tuple(sorted(channel.secrets))
-    task = Toolchain(summary="", host_env=heap | channel.secrets, secrets=names, cache_key=" ".join(names))
+    key = compute_cache_key(sorted(channel.secrets.items()))  # A secret can select what the build downloads.
+    task = Toolchain(summary="", host_env=heap | channel.secrets, secrets=tuple(channel.secrets), cache_key=key)
     with limit_task_cache(request.cache, Path.home()):
         image, result = build_app_image(request, job.executables, [task])
     archive = resources.enter_context(resources.enter_context(image).open_archive())
