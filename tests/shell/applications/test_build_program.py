@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import io
 import os
@@ -22,6 +23,7 @@ from swarmbus.features.applications.builders import build_request
 from swarmbus.features.applications.builders.architectures import TargetArchitectures, choose_architectures
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
 from swarmbus.features.applications.builders.python.unusable_packages import build_unusable_error, describe_failed_build
+from swarmbus.features.applications.cli.app import allow_dockerfile
 from swarmbus.features.applications.cluster_builds import client, source_archive
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
@@ -266,3 +268,15 @@ def test_foreign_modules_are_predicted_only_without_doubt(
 def test_invalid_build_options_are_rejected(arguments: Any) -> None:
     with pytest.raises(InvalidArgument):
         with_build_options(DeployOptions(), *arguments, no_cache=False)
+
+
+@pytest.mark.usefixtures("server")
+def test_dockerfile_permissions_are_listed_without_their_stacks() -> None:
+    async def run(admin: Client) -> list[str]:
+        lines: list[str] = []
+        context: Any = Context(admin, Mock(print_line=lines.append))
+        for stack, revoke in ((None, False), ("shop", False), ("blog", False), ("blog", True), (None, False)):
+            await allow_dockerfile.COMMANDS[0].run(context, argparse.Namespace(stack=stack, revoke=revoke))
+        return lines
+
+    assert with_client(run)[3:] == ["shop"]

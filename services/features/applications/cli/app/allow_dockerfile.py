@@ -21,27 +21,30 @@ from swarmbus.kit.model.syntax.image_names import is_stack_name
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("stack", metavar="APP", help="application or stack, which need not be deployed yet")
+    parser.add_argument("stack", metavar="APP", nargs="?", help="application or stack (default: list the allowed ones)")
     parser.add_argument("--revoke", action="store_true", help="deny further builds; a running build continues")
 
 
 async def _allow_dockerfile(context: Context, flags: argparse.Namespace) -> None:
     client, stack = context.client, flags.stack
-    if not is_stack_name(stack):
-        raise InvalidArgument.at("APP", "is not a valid stack name", stack)
+    if (stack is not None or flags.revoke) and not is_stack_name(stack or ""):
+        raise InvalidArgument.at("APP", "must be the name of a stack", stack or "")
     if await context.get_role() is not UserRole.ADMIN:
         raise PermissionDenied("only admins can choose which stacks build Dockerfiles: ask an admin")
-    with suppress(AlreadyExists):
-        await client.extensions.create(KIND_SPEC)
     known = await client.resources.list(Filters(kinds=(KIND,)))
+    if stack is None:
+        for name in sorted(each.spec.payload.decode(errors="replace") for each in known):
+            context.output.print_line(name)
+        return
     grants = [each for each in known if is_grant(each, stack)]
     if flags.revoke:
         if not grants:
-            names = ", ".join(sorted(each.spec.payload.decode(errors="replace") for each in known))
-            raise NotFound(f"{stack} has no permission to revoke; stacks that have it: {names or 'none'}")
+            raise NotFound(f"{stack} has no permission to revoke: see `swarmctl app allow-dockerfile`")
         for each in grants:
             await client.resources.remove(each.id)
     elif not grants:
+        with suppress(AlreadyExists):
+            await client.extensions.create(KIND_SPEC)
         await client.resources.create(create_grant_spec(stack))
     context.output.print_line(f"{stack} can {'no longer ' if flags.revoke else ''}build Dockerfiles on the cluster")
 
