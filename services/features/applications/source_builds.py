@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from swarmbus.features.applications.builders import sensitive_files, source_files
+from swarmbus.features.applications.builders.app_image import PackedApplication
 from swarmbus.features.applications.builders.architectures import (
     check_command_executables,
     check_node_releases,
@@ -29,15 +30,12 @@ from swarmbus.features.applications.cluster_builds.source_jobs import (
 from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
 from swarmbus.features.releases.interface.planning import (
-    ImageArchive,
     NodeImage,
     PackagedApp,
     SourceBuild,
     SourceBuildsPart,
     choose_image_tag,
-    fetch_pins,
 )
-from swarmbus.features.releases.interface.values import BuildLog
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.build import ImageBuildOptions
 
@@ -74,7 +72,7 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
 @asynccontextmanager
 async def _package_directory(context: Context, source: SourceBuild) -> AsyncIterator[PackagedApp]:
     assert source.build.folder is not None, "the caller selects the builds of native processes"
-    log = source.log or BuildLog()
+    log = source.log
     for variables in (os.environ, (await select_variables(context, source, on_cluster=True))[0]):
         log.secrets += select_credentials(variables).values()
 
@@ -87,15 +85,15 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
             names = ", ".join(masked[: source_files.REPORTED_MAX])
             report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
         used = await select_pins(context, source, on_cluster=True) if on_cluster else request.pins
-        if used != await fetch_pins(context, source.owners, needs_trust=False):
+        if used != await source.fetch_pins(context, needs_trust=False):
             report("note: this build doesn't reuse the versions that an operator or a confined build selected")
 
-    async def build_locally() -> tuple[ImageArchive | NodeImage, BuildResult]:
+    async def build_locally() -> tuple[PackedApplication | NodeImage, BuildResult]:
         await report_masked(on_cluster=False)
         image, result = await asyncio.to_thread(build_app_image, request, list_command_executables(source.owners))
         return resources.enter_context(image), result
 
-    async def build_on_cluster() -> tuple[ImageArchive | NodeImage, BuildResult]:
+    async def build_on_cluster() -> tuple[PackedApplication | NodeImage, BuildResult]:
         await report_masked(on_cluster=True)
         async with AsyncExitStack() as stack:
             job = await stack.enter_async_context(start_source_job(context, source, request, report))

@@ -9,6 +9,7 @@ import os
 import platform
 import sys
 import tarfile
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -27,8 +28,9 @@ from swarmbus.features.applications.cli.app import allow_dockerfile
 from swarmbus.features.applications.cluster_builds import client, source_archive
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
+from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.workflows.planning.build import package_apps
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, with_build_options
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.exec import OutputChunk
 from swarmbus.kit.model.states import LogStream
@@ -104,7 +106,12 @@ class LocalNode:
             variables = await fetch_variables(admin, "shop")
             context = Context(admin, CallbackReporter(lambda event: self.lines.append(event.message)))
             async with package_apps(
-                context, file, (), variables, DeployOptions(**options), is_dry_run=is_dry_run
+                context,
+                file,
+                (),
+                variables,
+                DeployOptions(**options),
+                logs=None if is_dry_run else defaultdict(BuildLog),
             ) as apps:
                 return [each.program.image_id for each in apps.values()]
 
@@ -267,7 +274,7 @@ def test_foreign_modules_are_predicted_only_without_doubt(
 @pytest.mark.parametrize("arguments", [("remote", None, ()), ("auto", 0, ()), ("local", 1, ()), ("local", None, "key")])
 def test_invalid_build_options_are_rejected(arguments: Any) -> None:
     with pytest.raises(InvalidArgument):
-        with_build_options(DeployOptions(), *arguments, no_cache=False)
+        DeployOptions().with_build(*arguments, no_cache=False)
 
 
 @pytest.mark.usefixtures("server")

@@ -26,7 +26,6 @@ from swarmbus.features.applications.builders.runtime_libraries import add_runtim
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.packages import build_tools, uv
-from swarmbus.operations.packages.build_cache import compute_cache_key
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.elf_edits import add_library_path
 from swarmbus.operations.packages.interpreter_sources import (
@@ -37,7 +36,7 @@ from swarmbus.operations.packages.interpreter_sources import (
 from swarmbus.operations.packages.solver import SUBDIRECTORIES
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.fakes.conda_channel import create_channel, publish, write_archive
-from tests.support.inputs.source_apps import create_build_request, write_files
+from tests.support.inputs.source_apps import create_build_request
 from tests.support.third_party.language_runtimes import build_offline_environment
 from tests.support.third_party.python_trees import FOREIGN_ARCH, NATIVE_ARCH
 
@@ -207,8 +206,6 @@ def test_nodejs_update_replaces_local_node_with_official_release(
     request, local = create_build_request(tmp_path, {"app.js": ""}), NodeInstallation(tmp_path, tmp_path, (22, 3, 0))
     requests = (request, replace(request, updates_runtimes=True))
     assert [update_host_node(each, local).version for each in requests] == [(22, 3, 0), (22, 4, 1)]
-    write_files(request.cache / "runtime-updates", {compute_cache_key(("Node.js 22.3.0", "")): "22.4.1"})
-    assert update_host_node(request, local).version == (22, 4, 1), "an update that this computer recorded applies"
 
 
 @needs_uv

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import zlib
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -112,6 +113,7 @@ def test_operator_versions_reach_only_confined_builds_and_operators(run: Any) ->
     async def test(blog: Blog) -> None:
         async def select(*, on_cluster: bool, is_confined: bool) -> str:
             build: Any = SimpleNamespace(owners=[blog.spec("web")], is_confined=is_confined)
+            build.fetch_pins = partial(planning.SourceBuild.fetch_pins, build)
             return (await select_pins(Context(blog.client, CallbackReporter(None)), build, on_cluster=on_cluster))[
                 "a#0"
             ]

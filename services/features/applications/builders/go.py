@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.builders.pins import Pin, read_local_update
+from swarmbus.features.applications.builders.pins import Pin
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.go import GO_MOD, GoProgram, list_go_programs
@@ -149,10 +149,7 @@ def _read_module_version(request: BuildRequest, go: str) -> str:
 
 def _find_newer_toolchain(request: BuildRequest, go: str, current: str, pinned: str) -> str:
     """Return the patch release that this or an earlier update selected, if any. Raises FailedPrecondition."""
-    name, selected = (
-        f"Go {current.removeprefix('go')}",
-        f"go{pinned}" if pinned else read_local_update(request, current),
-    )
+    name, selected = f"Go {current.removeprefix('go')}", pinned and f"go{pinned}"
     if request.env.get("GOTOOLCHAIN"):
         if request.updates_runtimes:
             request.report(f"warning: the application's GOTOOLCHAIN selects {name}; to update it, unset that variable")

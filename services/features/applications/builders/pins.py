@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.features.applications.detection.source_tree import read_optional_text
 from swarmbus.operations.packages.build_cache import compute_cache_key
 
 _PACKAGE: Final = re.compile(r"([a-z0-9]+(?:-[a-z0-9]+)*)=(\d[\w.+!]*)", re.ASCII)
@@ -40,8 +39,3 @@ def report_unavailable_pin(request: BuildRequest, runtime: str, cause: object) -
     request.report(
         f"warning: the last release has {runtime}, which can't be installed, so the version changes: {cause}"
     )
-
-
-def read_local_update(request: BuildRequest, *replaced: object) -> str:
-    """Return the runtime that an earlier version of ``--update-runtimes`` recorded on this computer, if any."""
-    return read_optional_text(request.cache / "runtime-updates" / compute_cache_key(replaced))

@@ -90,7 +90,7 @@ class ProbeOutput(Struct, frozen=True, tag=True):
     """None if the application has no settings to load."""
 
 
-class BuildFailure(Struct, frozen=True, kw_only=True, tag=True):
+class BuildFailure(Struct, frozen=True, tag=True):
     code: int
     message: str
     notes: tuple[str, ...] = ()

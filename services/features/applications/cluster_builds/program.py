@@ -78,15 +78,7 @@ class _Channel:
             for x in error.details.problems
         )
         notes = tuple(map(mask, getattr(error, "__notes__", ())))
-        self.send(
-            BuildFailure(
-                code=error.code,
-                message=mask(error.message),
-                notes=notes,
-                problems=problems,
-                is_temporary=bool(error.details.retry_ms),
-            )
-        )
+        self.send(BuildFailure(error.code, mask(error.message), notes, problems, bool(error.details.retry_ms)))
 
 
 def main(cache: str = CACHE_DIR) -> int:

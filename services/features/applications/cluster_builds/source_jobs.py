@@ -20,7 +20,7 @@ from swarmbus.features.applications.cluster_builds.jobs import SourceJob
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
 from swarmbus.features.applications.core.build_hints import format_retry_command
-from swarmbus.features.releases.interface.planning import SourceBuild, fetch_pins
+from swarmbus.features.releases.interface.planning import SourceBuild
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.operations.admin_only import fetch_admin_only
@@ -51,7 +51,7 @@ async def select_variables(
 async def select_pins(context: Context, source: SourceBuild, *, on_cluster: bool) -> dict[str, str]:
     """Return the versions to reuse. Another version of a package runs other code, so the rule for variables applies."""
     is_harmless = (on_cluster and await is_open_to_operators(context, source)) or await context.is_operator()
-    return await fetch_pins(context, source.owners, needs_trust=not is_harmless)
+    return await source.fetch_pins(context, needs_trust=not is_harmless)
 
 
 @asynccontextmanager
@@ -66,8 +66,7 @@ async def open_request(
         loop.call_soon_threadsafe(report, message)
 
     def log_from_thread(lines: str) -> None:
-        if source.log is not None:
-            loop.call_soon_threadsafe(source.log.add, indent(lines, "    "))
+        loop.call_soon_threadsafe(source.log.add, indent(lines, "    "))
 
     try:
         request = await asyncio.to_thread(

@@ -16,7 +16,7 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.interface.deploying import DeployOptions, with_build_options
+from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.stacks import AS_BEFORE, DeployResult, create_api_deployment
 from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
@@ -101,7 +101,7 @@ async def deploy_directory(
     )
     deployment = create_api_deployment(
         client,
-        with_build_options(options, build, build_memory_bytes, build_secrets, no_cache=no_cache),
+        options.with_build(build, build_memory_bytes, build_secrets, no_cache=no_cache),
         progress,
         environment=environment,
         ttl_s=ttl_s,

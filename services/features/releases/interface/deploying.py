@@ -11,12 +11,7 @@ from swarmbus.features.releases.workflows.deploying.process_changes import (
 from swarmbus.features.releases.workflows.deploying.repeated_notices import select_new_notices
 from swarmbus.features.releases.workflows.deploying.sharing import release_sharing
 from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
-from swarmbus.features.releases.workflows.stack.options import (
-    DeployOptions,
-    load_stack,
-    read_stack_file,
-    with_build_options,
-)
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 
 __all__ = [
     "DeployOptions",
@@ -31,5 +26,4 @@ __all__ = [
     "release_process_changes",
     "release_sharing",
     "select_new_notices",
-    "with_build_options",
 ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart, list_stopped_processes
 from swarmbus.features.releases.workflows.planning.build import (
     DockerfileBuild,
-    ImageArchive,
     NodeImage,
     PackagedApp,
     Programs,
@@ -20,7 +19,6 @@ from swarmbus.features.releases.workflows.planning.providers import (
     load_setup_provider,
     restore_attachments,
 )
-from swarmbus.features.releases.workflows.stack.build_history import fetch_pins
 from swarmbus.features.releases.workflows.stack.last_applied import follow_fingerprint
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 
@@ -28,7 +26,6 @@ __all__ = [
     "DatabaseSetupPlan",
     "DeploymentPlan",
     "DockerfileBuild",
-    "ImageArchive",
     "NodeImage",
     "PackagedApp",
     "Programs",
@@ -38,7 +35,6 @@ __all__ = [
     "StackState",
     "TaskDataPart",
     "choose_image_tag",
-    "fetch_pins",
     "follow_fingerprint",
     "list_stopped_processes",
     "load_setup_provider",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases.core.build_log import BuildLog, mask_secrets
+from swarmbus.features.releases.core.build_log import mask_secrets
 from swarmbus.features.releases.core.commits import find_code_release, format_commit
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES, WATCH_S, get_deadline, list_checked_ports
 from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH, VERIFY_LABEL_PREFIX, parse_check_path
@@ -24,7 +24,6 @@ __all__ = [
     "SEARCHED_LINES",
     "VERIFY_LABEL_PREFIX",
     "WATCH_S",
-    "BuildLog",
     "HintScope",
     "PlanAction",
     "Release",

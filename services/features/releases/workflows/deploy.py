@@ -26,7 +26,6 @@ from swarmbus.features.releases.workflows.stack.options import (
     load_stack,
     parse_failure_action,
     read_stack_file,
-    with_build_options,
 )
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Service
@@ -138,7 +137,7 @@ async def deploy_stack(
     inline = [] if content is None else [(str(Path.cwd() / "<content>"), content)]
     deployment = create_api_deployment(
         client,
-        with_build_options(options, build, build_memory_bytes, build_secrets, no_cache=no_cache),
+        options.with_build(build, build_memory_bytes, build_secrets, no_cache=no_cache),
         progress,
         environment=environment,
         ttl_s=ttl_s,

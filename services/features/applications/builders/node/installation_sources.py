@@ -23,7 +23,7 @@ from swarmbus.features.applications.builders.node.version_ranges import (
     parse_version,
     satisfies_range,
 )
-from swarmbus.features.applications.builders.pins import read_local_update, report_unavailable_pin
+from swarmbus.features.applications.builders.pins import report_unavailable_pin
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.operations.packages import downloads
@@ -112,39 +112,29 @@ def ensure_pinned_node(
 
 
 def update_host_node(request: BuildRequest, node: NodeInstallation) -> NodeInstallation:
-    """Return the release of the same major version that this or an earlier update selected. Raises FailedPrecondition."""
+    """For an update, return the newest release of the same major version. Raises FailedPrecondition."""
+    if not request.updates_runtimes:
+        return node
     major, name = node.version[0], f"Node.js {format_version(node.version)}"
     selection = _select_for_host(node.wanted, range(major, major + 1))
 
     def is_acceptable(version: Version, lts_name: str) -> bool:
         return version[0] == major and is_acceptable_release(node.wanted, version, lts_name)
 
-    def install(version: str) -> NodeInstallation:
-        if version == downloads.CHANNEL:  # The selection's lock has the version.
+    if node.wanted.lstrip("=v") == format_version(node.version):
+        request.report(f"warning: the application pins {name}; to update it, specify {major}")
+    try:
+        newest = choose_release(request, is_acceptable, is_update=True) or node.version
+        updated = _check_runs(download_node(request, newest)) if newest > node.version else node
+    except Unavailable as error:
+        request.report(f"checking {downloads.CHANNEL} for a newer Node.js, because the usual download failed: {error}")
+        try:
+            selection.update(request, str(major))
             found = _describe_runtime(selection.install(request), selection.platform)
             is_newer = found.version > node.version or (node.is_from_conda and found.version == node.version)
-            return _check_runs(found) if is_newer else node
-        is_newer = bool(version) and parse_version(version) > node.version
-        return _check_runs(download_node(request, parse_version(version))) if is_newer else node
-
-    try:
-        if not request.updates_runtimes:
-            return install("" if request.pins else read_local_update(request, name, node.wanted))._replace(
-                wanted=node.wanted
-            )
-        if node.wanted.lstrip("=v") == format_version(node.version):
-            request.report(f"warning: the application pins {name}; to update it, specify {major}")
-        try:
-            newest = format_version(choose_release(request, is_acceptable, is_update=True) or node.version)
-            updated = install(newest)
-        except Unavailable as error:
-            request.report(
-                f"checking {downloads.CHANNEL} for a newer Node.js, because the usual download failed: {error}"
-            )
-            selection.update(request, str(major))
-            updated = install(downloads.CHANNEL)
-    except Unavailable as error:
-        raise build_update_error(name, error) if request.updates_runtimes else error from None
+            updated = _check_runs(found) if is_newer else node
+        except Unavailable as second:
+            raise build_update_error(name, second) from None
     return updated._replace(wanted=node.wanted)
 
 

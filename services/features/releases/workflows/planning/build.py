@@ -7,21 +7,18 @@ runs that image, which must be built and pushed separately.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    AsyncExitStack,
-    asynccontextmanager,
-)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import IO, ClassVar, NamedTuple, Protocol, TextIO
+
+from msgspec import Struct, field
 
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.build_records import BuildRecord, pack_build
 from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.stack.build_history import BuildLogs
+from swarmbus.features.releases.workflows.stack.build_history import BuildLogs, fetch_pins
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
@@ -53,31 +50,24 @@ class ImageArchive(Protocol):
     def open_archive(self) -> AbstractContextManager[IO[bytes]]: ...
 
 
-class NodeImage:
+class NodeImage(Struct):
     """An image in a build task, which occupies its node until the image is stored or released."""
 
-    def __init__(
-        self,
-        image_id: str,
-        platforms: tuple[Platform, ...],
-        store: Callable[[str], Awaitable[tuple[int, str]]],
-        release: Callable[[], Awaitable[None]],
-    ) -> None:
-        self.image_id = image_id
-        self.platforms = platforms
-        self.release = release
-        self._store = store
-        self._stored: tuple[int, str] | None = None
+    image_id: str
+    platforms: tuple[Platform, ...]
+    store_image: Callable[[str], Awaitable[tuple[int, str]]]
+    release: Callable[[], Awaitable[None]]
+    _stored: tuple[int, str] | None = None
 
     async def store(self) -> tuple[int, str]:
         """Move the image to the image store, once. Return the port at which nodes pull it, and its digest."""
         if self._stored is None:
-            self._stored = await self._store(self.image_id)
+            self._stored = await self.store_image(self.image_id)
             await self.release()
         return self._stored
 
 
-class SourceBuild(NamedTuple):
+class SourceBuild(Struct, frozen=True):
     """A source directory to build. The last fields are the arguments of ``package_apps``."""
 
     build: ImageBuildOptions
@@ -87,7 +77,7 @@ class SourceBuild(NamedTuple):
     options: DeployOptions
     existing: Collection[ServiceSpec] = ()
     scope: HintScope | None = None
-    log: BuildLog | None = None
+    log: BuildLog = field(default_factory=BuildLog)
 
     @property
     def stack(self) -> str:
@@ -100,6 +90,9 @@ class SourceBuild(NamedTuple):
     @property
     def deploy_command(self) -> str:
         return self.scope.format_deploy_command(self.stack) if self.scope else ""
+
+    async def fetch_pins(self, context: Context, *, needs_trust: bool) -> dict[str, str]:
+        return await fetch_pins(context, self.owners, needs_trust=needs_trust)
 
 
 class DockerfileBuild(NamedTuple):
@@ -185,13 +178,12 @@ async def package_apps(
     options: DeployOptions,
     scope: HintScope | None = None,
     *,
-    is_dry_run: bool = False,
     logs: BuildLogs | None = None,
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs.
 
     ``variables`` must be those that the plan checks. An operator could otherwise set one only while the build reads it.
-    ``scope`` is that of an application's deployment, and None for a stack.
+    ``scope`` is that of an application's deployment, and None for a stack. Without ``logs``, this is a dry run.
     """
     found: dict[ImageBuildOptions, PackagedApp] = {}
     async with AsyncExitStack() as stack:
@@ -199,7 +191,7 @@ async def package_apps(
             if build.folder is not None and build not in found:
                 # A node runs one build at a time, so the previous image can't wait there for the plan.
                 for earlier in (each.program for each in found.values() if isinstance(each.program, NodeImage)):
-                    await (earlier.release() if is_dry_run else earlier.store())
+                    await (earlier.release() if logs is None else earlier.store())
                 owners = [spec for spec in file.services if file.builds.get(spec.annotations.name) == build]
                 (part,) = load_parts(SourceBuildsPart)
                 with BuildLog() if logs is None else logs[build] as log:

@@ -333,7 +333,7 @@ async def plan_stack(context: Context, file: StackFile, options: DeployOptions) 
     """Return the file with the images that it would run, and the plan. Changes nothing."""
     file, _, planner = await prepare_deployment(context, file, options)
     existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
-    async with package_apps(context, file, existing.values(), variables, options, is_dry_run=True) as programs:
+    async with package_apps(context, file, existing.values(), variables, options) as programs:
         file = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
     plan = await planner.build_plan(file)
     plan = replace(plan, by_hand=await find_manual_changes(context, plan))

@@ -76,25 +76,24 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     follows: int | None = None
     """If set, the deployment is rejected unless this is the number of the stack's latest release."""
 
-
-def with_build_options(
-    options: DeployOptions,
-    build: Literal["auto", "cluster", "local"],
-    memory_bytes: int | None,
-    secrets: str | Sequence[str],
-    *,
-    no_cache: bool,
-) -> DeployOptions:
-    """Add the build options of a command or of the Python API. Raises InvalidArgument."""
-    if build not in {"auto", "cluster", "local"}:
-        raise InvalidArgument.at("build", "must be auto, cluster, or local", str(build))
-    if memory_bytes is not None and memory_bytes <= 0:
-        raise InvalidArgument.at("build", "the memory limit must be positive", str(memory_bytes))
-    if build == "local" and (memory_bytes or secrets):
-        reason = "a local build can't have a memory limit or secrets"
-        raise InvalidArgument.at("build", reason, hint="remove those options, or build on the cluster")
-    names = (secrets,) if isinstance(secrets, str) else tuple(dict.fromkeys(secrets))
-    return replace(options, build=build, build_memory_bytes=memory_bytes or 0, build_secrets=names, no_cache=no_cache)
+    def with_build(
+        self,
+        build: Literal["auto", "cluster", "local"],
+        memory_bytes: int | None,
+        secrets: str | Sequence[str],
+        *,
+        no_cache: bool,
+    ) -> DeployOptions:
+        """Add the build options of a command or of the Python API. Raises InvalidArgument."""
+        if build not in {"auto", "cluster", "local"}:
+            raise InvalidArgument.at("build", "must be auto, cluster, or local", str(build))
+        if memory_bytes is not None and memory_bytes <= 0:
+            raise InvalidArgument.at("build", "the memory limit must be positive", str(memory_bytes))
+        if build == "local" and (memory_bytes or secrets):
+            reason = "a local build can't have a memory limit or secrets"
+            raise InvalidArgument.at("build", reason, hint="remove those options, or build on the cluster")
+        names = (secrets,) if isinstance(secrets, str) else tuple(dict.fromkeys(secrets))
+        return replace(self, build=build, build_memory_bytes=memory_bytes or 0, build_secrets=names, no_cache=no_cache)
 
 
 def parse_failure_action(text: str | None, option: str) -> bool | None:
