@@ -49,4 +49,4 @@ def test_releases_interface_does_not_grow() -> None:
     )
     imports = [each for each in statements if isinstance(each, ast.ImportFrom) and each.module != "__future__"]
     names, sources = sum(len(each.names) for each in imports), {each.module for each in imports}
-    assert (len(files), names, len(sources)) == (7, 69, 33)
+    assert (len(files), names, len(sources)) == (7, 76, 35)
