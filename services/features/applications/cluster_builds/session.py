@@ -40,6 +40,7 @@ class ClusterBuild:
     async def store_image(self, image_id: str) -> tuple[int, str]:
         """Store an image that the program has offered. Return the port at which nodes pull it, and its digest."""
         request = messages.StoreImageRequest(ticket=self._ticket, image_id=image_id)
+        self._context.output.print_to_stderr(f"copying the image from the build on {self.node_name} to the image store")
         stored = messages.StoredImage()
         while not stored.digest:
             stored = await call_method(self._context.client, messages.STORE_BUILD_IMAGE, request)
