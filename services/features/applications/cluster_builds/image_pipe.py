@@ -1,4 +1,4 @@
-"""Streams an image from a build task to the image store. The leader neither buffers nor parses the archive."""
+"""Streams an image from a build task to the image store. The leader neither stores nor parses the archive."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from swarmbus.client.task_exec import ExecFailed
 from swarmbus.features.applications.cluster_builds.messages import EXPORT_COMMAND, StoredImage
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
-from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import LogStream
 from swarmbus.operations.context import CallbackReporter, Context
@@ -16,14 +16,19 @@ from swarmbus.operations.images.push import StreamedImage, upload_image
 
 async def pipe_image(context: Context, task_id: TaskId, image_id: str, stack: str) -> StoredImage:
     async def read_chunks(held: frozenset[str]) -> AsyncGenerator[bytes]:
+        pending = b""
         async with context.client.exec.open(task_id, RunCommand(argv=EXPORT_COMMAND, input=True)) as session:
             await session.send_all("\n".join((image_id, *held)).encode())
             async for chunk in session.output():
                 if chunk.stream is LogStream.STDOUT:
-                    yield chunk.data
+                    pending += chunk.data
+                while len(pending) >= CHUNK_BYTES_MAX:  # Each chunk costs a round trip to the store.
+                    yield pending[:CHUNK_BYTES_MAX]
+                    pending = pending[CHUNK_BYTES_MAX:]
         if session.exit_code != 0:
             kind = FailedPrecondition if session.exit_code == 1 else ExecFailed
             raise kind(f"cannot read image {image_id} from the build: exit code {session.exit_code}")
+        yield pending
 
     notes: list[str] = []
     quiet = Context(context.client, CallbackReporter(lambda event: notes.append(event.message)), context.clock)
