@@ -102,7 +102,7 @@ def test_deployment_continues_when_log_cannot_be_saved(
         monkeypatch.setattr(Releases, "list_builds", AsyncMock(side_effect=error("no")))
 
     async def test(blog: Blog) -> None:
-        assert ("were not saved" in await deploy(blog, source, "true")) == (error is Unavailable)
+        assert ("were not saved" in await deploy(blog, source, "true")) == (error is not Unimplemented)
         with pytest.raises(FailedPrecondition, match="exited with code 1"):
             await deploy(blog, source, "false")
 

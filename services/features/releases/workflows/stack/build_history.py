@@ -41,7 +41,7 @@ async def save_builds(context: Context, stack: str, records: Iterable[BuildRecor
             async with asyncio.timeout(SAVE_TIMEOUT_S):
                 await context.client.releases.save_build(stack, record)
         except (SwarmError, TimeoutError) as error:
-            is_old = isinstance(error, Unimplemented | PermissionDenied)
+            is_old = isinstance(error, Unimplemented)
             if record.digest and (is_update or not is_old):
                 reason = "a manager runs an earlier version" if is_old else str(error) or "the leader didn't respond"
                 context.output.print_to_stderr(
@@ -56,7 +56,7 @@ async def fetch_pins(context: Context, owners: Sequence[ServiceSpec], *, needs_t
     """
     stack, names = owners[0].annotations.labels.get(STACK_LABEL, ""), {each.annotations.name for each in owners}
     images = [x.spec.task.container.image for x in await list_stack_services(context, stack) if x.name in names]
-    with suppress(Unimplemented, PermissionDenied):  # An earlier gateway denies the method, and viewers can plan.
+    with suppress(Unimplemented, PermissionDenied):  # A viewer can plan, but can't read the records.
         good = [each for each in await context.client.releases.list(stack) if each.state is ReleaseState.SUCCEEDED]
         images += (image for each in reversed(good) for name, image in each.images.items() if name in names)
         for digest in filter(None, dict.fromkeys(split_image(each)[2] for each in images)):
