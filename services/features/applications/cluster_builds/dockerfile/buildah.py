@@ -113,6 +113,7 @@ def _write_settings(job: DockerfileJob, scratch: Path) -> dict[str, str]:
 
 def _open_storage(program: str, store: Path, scratch: Path) -> tuple[str, ...]:
     """Remove old containers, and return the start of each command. Before Linux 5.11, only the slow vfs works."""
+    command: tuple[str, ...] = ()
     for driver in ("overlay", "overlay", "vfs"):
         command = (program, f"--root={store / driver}", f"--runroot={scratch / driver}", f"--storage-driver={driver}")
         if subprocess.run((*command, "rm", "--all"), capture_output=True, check=False).returncode == 0:
