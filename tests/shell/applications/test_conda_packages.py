@@ -139,7 +139,7 @@ def test_packages_match_architecture_and_glibc_of_nodes(tmp_path: Path, channel:
         ("file:///tool-1-0.conda", "only from conda-forge"),
         ("tool-1-0.conda", "NAME=VERSION"),
         ("ruby 3.3", "NAME=VERSION"),
-        ("ruby=3.3, gdal", "NAME=VERSION"),
+        ("ruby:3.3", "NAME=VERSION"),
     ],
 )
 def test_invalid_packages_are_rejected(tmp_path: Path, channel: Path, line: str, message: str) -> None:
@@ -154,12 +154,28 @@ def test_packages_line_is_process_when_it_is_command(tmp_path: Path, line: str) 
     assert read_procfile_processes(write_files(tmp_path, {"Procfile": f"packages: {line}"})) == {"packages": line}
 
 
+@pytest.mark.parametrize("line", ['gdal "ruby>=3,<4"', "'gdal ruby>=3,<4'", "gdal, ruby>=3,<4,", "gdal,ruby>=3,<4 # a"])
+def test_packages_line_accepts_quotes_and_commas(tmp_path: Path, line: str) -> None:
+    assert read_packages(write_files(tmp_path, {"Procfile": f"packages: {line}\r\n"})) == ("gdal", "ruby>=3,<4")
+
+
+@pytest.mark.parametrize("text", ["# web: moved to stack.yml", "web python app.py"])
+def test_unused_invalid_procfile_lists_no_packages(tmp_path: Path, text: str) -> None:
+    assert read_packages(write_files(tmp_path, {"Procfile": text})) == ()
+
+
+def test_packages_line_stays_list_when_process_has_similar_name(tmp_path: Path) -> None:
+    write_files(tmp_path, {"Procfile": "packages: ruby\nsync_packages: ruby sync.rb"})
+    deployed = parse_service(tmp_path, "sync_packages: {x-driver: process, build: .}").services
+    assert not find_packages_process(tmp_path, "shop", deployed)
+
+
 def test_packages_line_stays_process_when_it_is_deployed(tmp_path: Path) -> None:
     write_files(tmp_path, {"Procfile": "packages: mirror"})
     deployed = parse_service(tmp_path, "packages: {x-driver: process, build: .}").services
-    assert find_packages_process(tmp_path, deployed) == {"packages": "mirror"}
+    assert find_packages_process(tmp_path, "shop", deployed) == {"packages": "mirror"}
     assert not read_packages(tmp_path, ["mirror"])
-    assert not find_packages_process(write_files(tmp_path, {"Procfile": "packages: ruby"}), deployed)
+    assert not find_packages_process(write_files(tmp_path, {"Procfile": "packages: ruby"}), "shop", deployed)
 
 
 @pytest.mark.parametrize("value", ["[ruby=3.3, gdal]", "ruby=3.3 gdal"])
@@ -173,10 +189,13 @@ def test_packages_of_stack_file_need_upgraded_nodes(tmp_path: Path, value: str) 
 def test_heroku_procfile_gets_only_missing_lines(tmp_path: Path) -> None:
     found = read_app_definition(write_files(tmp_path, {"Gemfile": "", "Procfile": "build: rake\nweb: puma"}))
     assert found is not None
-    assert [line.split()[0] for line in found.notes[0].splitlines()] == ["note:", "packages:"]
+    assert [line.split()[0] for line in found.notes[0].splitlines() if "#" not in line] == ["note:", "packages:"]
     with pytest.raises(InvalidArgument) as caught:
         detect_app_definition(write_files(tmp_path, {"composer.json": "", "Procfile": "web: heroku-php-apache2"}), "")
     assert "\n      web: PHP" in caught.value.problems[0].hint
+    with pytest.raises(InvalidArgument) as caught:
+        detect_app_definition(write_files(tmp_path, {"Procfile": "packages: php (8)"}), "")
+    assert "packages: php=8" in caught.value.problems[0].hint
 
 
 def test_relocation_retains_offsets_and_changes_no_linked_file(tmp_path: Path) -> None:

@@ -91,25 +91,22 @@ def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], *, 
         # Skip a confined process, because the scheduler never places one on a node that runs an earlier version.
         if is_confined(spec.task) or not (is_static or has_new_runtime):
             continue
-        if names := sorted(node.name for node in list_eligible_nodes(nodes, (spec,)) if _is_active_and_outdated(node)):
-            needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
-            more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
-            error = FailedPrecondition(
-                f"cannot deploy {spec.annotations.name}: these nodes have an earlier version, which cannot run "
-                f"{needed}: {', '.join(names[:_LISTED_NODES_MAX])}{more}"
-            )
-            error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")
-            raise error
+        needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
+        reason = f"these nodes have an earlier version, which cannot run {needed}"
+        outdated = (x for x in list_eligible_nodes(nodes, (spec,)) if GLIBC_LABEL not in x.description.engine.labels)
+        _reject_nodes(f"cannot deploy {spec.annotations.name}: {reason}", outdated)
 
 
 def check_package_support(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -> None:
     """Raise FailedPrecondition if a task could be assigned to a node that can't run an application's conda packages."""
-    active = filter(_accepts_processes, list_eligible_nodes(nodes, specs))
-    if names := sorted(x.name for x in active if not has_capability(x, NodeCapability.APP_PACKAGES)):
-        error = FailedPrecondition(
-            "cannot deploy conda packages: these nodes have an earlier version, or no glibc: "
-            + ", ".join(names[:_LISTED_NODES_MAX])
-        )
+    outdated = (x for x in list_eligible_nodes(nodes, specs) if not has_capability(x, NodeCapability.APP_PACKAGES))
+    _reject_nodes("cannot deploy conda packages: these nodes have an earlier version, or no glibc", outdated)
+
+
+def _reject_nodes(message: str, outdated: Iterable[Node]) -> None:
+    if names := sorted(node.name for node in outdated if _accepts_processes(node)):
+        more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
+        error = FailedPrecondition(f"{message}: {', '.join(names[:_LISTED_NODES_MAX])}{more}")
         error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")
         raise error
 
@@ -117,10 +114,6 @@ def check_package_support(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -
 def _accepts_processes(node: Node) -> bool:
     is_active = node.status.state is not NodeState.DOWN and node.spec.availability is Availability.ACTIVE
     return is_active and _DRIVER in node.description.drivers
-
-
-def _is_active_and_outdated(node: Node) -> bool:
-    return _accepts_processes(node) and GLIBC_LABEL not in node.description.engine.labels
 
 
 def list_command_executables(specs: Iterable[ServiceSpec]) -> tuple[str, ...]:

@@ -20,17 +20,22 @@ class OtherLanguage(NamedTuple):
 
 PROCFILE_EXAMPLES: Final = {
     "Gemfile": (
+        '# Use your Ruby version. Many patch releases are unavailable, so write ruby "~> 3.3.0" in the Gemfile.',
+        "# The pg gem needs the package libpq. For Rails, set the variables RAILS_ENV=production and SECRET_KEY_BASE,",
+        "# and add to the build: && SECRET_KEY_BASE_DUMMY=1 RAILS_ENV=production bundle exec rails assets:precompile",
         "packages: ruby=3.3 c-compiler cxx-compiler make pkg-config",
-        "build: bundle install",
+        "build: bundle config set --local without development:test && bundle install",
         "web: bundle exec puma -e production -p $PORT",
     ),
     "composer.json": (
-        "packages: php=8",
         "# Commit composer.phar, from https://getcomposer.org/download.",
+        "# php -S is a development server. It ignores .htaccess, and serves every file in the directory after -t.",
+        "packages: php=8",
         "build: php composer.phar install --no-dev",
         "web: PHP_CLI_SERVER_WORKERS=4 php -d display_errors=0 -d log_errors=1 -S 0.0.0.0:$PORT -t public",
     ),
     "pom.xml": (
+        "# Use the Java version in pom.xml.",
         "packages: openjdk=21 maven",
         "build: mvn -B -DskipTests package",
         "web: java -Dserver.port=$PORT -jar target/*.jar",

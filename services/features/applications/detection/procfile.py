@@ -30,12 +30,13 @@ BUILD: Final = "build"
 """The line with this name is the build command, not a process."""
 PACKAGES: Final = "packages"
 """The line with this name lists conda packages, unless it is a command. Up to version 0.4.0, it was always a process."""
-_PACKAGE_LIST: Final = re.compile(r"[a-z][\w.+-]*[<>=!~]+\d|-|\S*(?:::|://)")
+_PACKAGE_LIST: Final = re.compile(r"[a-z][\w.+-]*[<>=!~:]+\d|-|\S*(?:::|://)")
 """Matches a line that starts with a version or a channel."""
 _COMMAND: Final = re.compile(
-    r"""[$;&`"'(/]|\s[-|]|\w:\w|\.(?:py|[cm]?js|ts|sh|rb|php|jar)(?!\S)|^[A-Z_]+=|^(?:exec|env|sleep|npm|npx|bundle) """
-    r"|\s(?:run|start|serve|server|worker)(?!\S)"
+    r"""[$;&`"'(/]|\s[-|]|\w:\w|\.(?:py|[cm]?js|ts|sh|rb|php|jar)(?!\S)|\s(?:run|start|serve|server|worker)(?!\S)"""
+    r"|^[A-Z_]+=|^(?:exec|env|echo|sleep|npm|npx|bundle|rake) "
 )
+_QUOTED_PACKAGES: Final = re.compile(r"""(["'])([a-z][\w.+,*<>=!~ -]*)\1""")
 _PROCFILE_HEADER: Final = "# The commands are in the Procfile, or are detected if there is none.\n"
 _DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
 _EXAMPLES: Final = """\
@@ -106,16 +107,19 @@ def read_build_command(directory: Path) -> str:
 
 def read_packages(directory: Path, commands: Sequence[str] = ()) -> tuple[str, ...]:
     """Return the packages that a directory's Procfile lists, unless that line is among the services' ``commands``."""
-    line = read_procfile_lines(directory).get(PACKAGES, "")
-    text = re.split(r"(?:^|\s)#", line)[0]
+    try:
+        line = read_procfile_lines(directory).get(PACKAGES, "")
+    except InvalidArgument:  # A stack file that specifies every command doesn't need a valid Procfile.
+        return ()
+    text = _QUOTED_PACKAGES.sub(r"\2", re.split(r"(?:^|\s)#", line)[0])
     is_command = line in commands or (_COMMAND.search(text) and not _PACKAGE_LIST.match(text))
-    return () if is_command else tuple(text.split())
+    return () if is_command else tuple(re.sub(r",(?![<>=!~])", " ", text).split())
 
 
-def find_packages_process(directory: Path, deployed: Iterable[ServiceSpec]) -> dict[str, str]:
+def find_packages_process(directory: Path, app: str, deployed: Iterable[ServiceSpec]) -> dict[str, str]:
     """Return the ``packages`` line as a process, if a deployed process of that name runs the same program."""
     line = read_procfile_lines(directory).get(PACKAGES)
-    for each in (spec.task.container for spec in deployed if spec.annotations.name.endswith(f"_{PACKAGES}")):
+    for each in (spec.task.container for spec in deployed if spec.annotations.name == f"{app}_{PACKAGES}"):
         if line and (extract_shell_line((*each.command, *each.args)) or "").split()[:1] == line.split()[:1]:
             return {PACKAGES: line}
     return {}
@@ -167,7 +171,7 @@ def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]
 
 def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> list[str]:
     """Return warnings about misspelled special process types, and about local executables without ``./``."""
-    effects = {WEB: "gets a port", RELEASE: "runs once before each version"}
+    effects = {WEB: "gets a port", RELEASE: "runs once before each version", PACKAGES: "lists conda packages"}
     found = [
         f"{name}: only a process named {name.lower()}, in lowercase, {effects[name.lower()]}"
         for name in processes

@@ -22,7 +22,6 @@ from swarmbus.features.applications.detection.other_languages import (
     find_other_language,
 )
 from swarmbus.features.applications.detection.procfile import (
-    BUILD,
     PACKAGES,
     PROCFILE,
     WEB,
@@ -159,8 +158,8 @@ def _suggest_procfile_lines(directory: Path, manifest: str) -> str:
     # The programs that Heroku's buildpacks add, such as heroku-php-apache2, aren't available.
     present = {name for name, line in read_procfile_lines(directory).items() if "heroku-php-" not in line}
     example = PROCFILE_EXAMPLES.get(manifest, ("packages: CONDA-FORGE-PACKAGE...", "build: COMMAND", "web: COMMAND"))
-    present |= {"#"} if BUILD in present else set()
-    lines = "".join(f"\n      {each}" for each in example if re.split("[: ]", each)[0] not in present)
+    present -= set() if read_packages(directory) else {PACKAGES}
+    lines = "".join(f"\n      {each}" for each in example if each.partition(":")[0] not in present)
     return f"put these lines in the {PROCFILE}, replacing any with the same name:{lines}"
 
 

@@ -79,7 +79,7 @@ async def find_stack_file(
         context.output.print_to_stderr(warning)
     name = name or require_stack_name(directory)
     existing = () if is_offline else await list_stack_services(context, name)
-    if retained := await asyncio.to_thread(find_packages_process, directory, [each.spec for each in existing]):
+    if retained := await asyncio.to_thread(find_packages_process, directory, name, [each.spec for each in existing]):
         found = AppDefinition(PROCFILE, "", {**(found.programs if found else {}), **retained})
     # A Procfile that already runs as native processes keeps doing so, because the nodes may have its language.
     is_native = any(each.spec.task.driver == "process" and is_app_process(each.spec) for each in existing)
@@ -96,13 +96,15 @@ async def find_stack_file(
         has_packages = bool(env.get(PYTHON_PACKAGE_CHANGES, "").strip())
         again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
         with hints_for_app(name, again):
-            detect = partial(asyncio.to_thread, detect_app_definition, directory, has_packages=has_packages)
+            detect = partial(detect_app_definition, directory, has_packages=has_packages)
             try:
-                found = await detect("" if no_docker == _NO_LOCAL_DOCKER and "cluster" in build else no_docker)
+                found = await asyncio.to_thread(
+                    detect, "" if no_docker == _NO_LOCAL_DOCKER and "cluster" in build else no_docker
+                )
             except InvalidArgument:
                 if no_docker != _NO_LOCAL_DOCKER or build != "auto":
                     raise
-                found = await detect("")  # The application can't run natively, but a node can build its Dockerfile.
+                found = await asyncio.to_thread(detect, "")  # A node can build the Dockerfile instead.
         found = found._replace(programs={**found.programs, **retained})
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
