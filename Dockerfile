@@ -24,7 +24,10 @@ COPY tools/container-node /usr/local/bin/container-node
 RUN printf '#!/bin/sh\nexec python3 -P -m swarmbus.cli.supervisor "$@"\n' > /usr/local/bin/supervisor \
     && printf '#!/bin/sh\nPYTHONPATH=/opt/swarmbus exec python3 -P -m swarmbus.cli.swarmctl "$@"\n' \
         > /usr/local/bin/swarmctl \
-    && chmod 0755 /usr/local/bin/supervisor /usr/local/bin/swarmctl /usr/local/bin/container-node
+    && cd /usr/local/bin \
+    && printf '#!/bin/sh\nPYTHONPATH=/opt/swarmbus exec python3 -P -m %s "$@"\n' \
+        swarmbus.features.applications.cli.remote_helper > git-remote-swarmbus \
+    && chmod 0755 supervisor swarmctl git-remote-swarmbus container-node
 
 ENV PYTHONPATH=/opt/swarmbus \
     PYTHONDONTWRITEBYTECODE=1 \

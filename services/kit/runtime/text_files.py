@@ -30,7 +30,7 @@ _ROOT: Final[ContextVar[Path | None]] = ContextVar("root", default=None)
 def reading_only_from(root: Path | None) -> Iterator[None]:
     """Limit ``read_text`` and stack files to a directory, also in ``asyncio.to_thread``. None keeps the current limit.
 
-    The caller resolves ``root``, and checks that it has no link to another place.
+    The caller resolves ``root``. If it is untrusted, the caller also removes the links that point outside it.
     """
     token = _ROOT.set(root or _ROOT.get())
     try:

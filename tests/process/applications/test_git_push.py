@@ -44,6 +44,7 @@ def read_file(cluster: BuildCluster, app: str, name: str) -> str:
 
 def test_push_deploys_only_commit_and_can_be_repeated_after_failure(cluster: BuildCluster, tmp_path: Path) -> None:
     git = create_repository(cluster, tmp_path, "shop")
+    (git.directory / ".env").symlink_to(tmp_path / "unused")
     git.commit({"Procfile": PROCFILE, "index.html": "v1", ".gitattributes": "*.html filter=spy"})
     git.run(
         f"""echo dirty > index.html; touch untracked; mkdir ../hooks
@@ -82,9 +83,7 @@ def test_push_keeps_data_of_directory_deployment(cluster: BuildCluster, tmp_path
 
 def test_printed_commands_set_up_new_application(cluster: BuildCluster, tmp_path: Path) -> None:
     git = create_repository(cluster, tmp_path, "notes")
-    git.commit(
-        {"web/Procfile": "worker: sleep 1000\n", "web/version": "v1", "web/.env.example": "SECRET_KEY=\n"}
-    )
+    git.commit({"web/Procfile": "worker: sleep 1000\n", "web/version": "v1", "web/.env.example": "SECRET_KEY=\n"})
     nested = "git push -o path=web swarmbus main"
     assert nested in git.run(PUSH, 1)
     output = git.run(nested)
@@ -105,7 +104,7 @@ def test_push_must_contain_deployed_commit(cluster: BuildCluster, tmp_path: Path
 
     assert "api_web" in git.run(f"{PUSH} --dry-run")
     assert not list_commits()
-    assert git.run(f"git tag -am v1 v1 && {PUSH} --quiet --follow-tags") == ""
+    assert "tags are ignored" in git.run(f"git tag -am v1 v1 && {PUSH} --quiet --follow-tags")
     second = git.commit({"stack.yaml": IDLE.replace("true", "false")})
     git.run("git clone -q --depth 1 file://$PWD ../shallow")
     assert "--unshallow" in git.run("git -C ../shallow push swarmbus::api main", 1)

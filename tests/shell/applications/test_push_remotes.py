@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmbus.client.client import Client
+from swarmbus.features.applications.cli.push import PushOutput
+from swarmbus.features.applications.workflows import app_lookup
 from swarmbus.features.applications.workflows.app_lookup import find_directory_app
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
 from swarmbus.kit.errors import FailedPrecondition
@@ -18,7 +21,7 @@ __all__ = ["server"]
 
 
 @pytest.mark.usefixtures("server")
-def test_remote_selects_application_only_in_its_context(tmp_path: Path) -> None:
+def test_remote_selects_application_only_in_its_context(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     git = Repository(tmp_path / "clone", tmp_path / "unused.sock", "prod/shop")
     git.run("git remote add staging swarmbus::staging/beta && mkdir templates")
 
@@ -34,6 +37,16 @@ def test_remote_selects_application_only_in_its_context(tmp_path: Path) -> None:
     assert not detect_app_origin(git.directory).repositories, "each user can name a context differently"
     with pytest.raises(FailedPrecondition, match="in another context"):
         find("here")
+    with monkeypatch.context() as patch:  # `deploy` selects this application, which a teammate deployed.
+        patch.setattr(app_lookup, "fetch_app_origins", AsyncMock(return_value={"clone": "other-host:/clone"}))
+        with pytest.raises(FailedPrecondition, match="several applications: clone, shop"):
+            find("prod")
     git.run("git remote add second swarmbus::demo")
     with pytest.raises(FailedPrecondition, match="several applications: demo, shop"):
         find("prod")
+
+
+def test_suggested_commands_select_context_of_push(capsys: pytest.CaptureFixture[str]) -> None:
+    text = "run `{0} env set shop A=1 && {0} logs`\n  hint: {0} stack rm shop\n  web: swarmctl static .\n"
+    PushOutput("staging").print_to_stderr(text.format("swarmctl").rstrip())
+    assert capsys.readouterr().err == text.format("swarmctl -s staging")

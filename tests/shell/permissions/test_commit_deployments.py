@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from swarmbus import deploy_directory
 from swarmbus.features.applications.git import commit_deploy
+from swarmbus.features.applications.git.checkout import check_out
 from swarmbus.features.applications.git.commit_deploy import CommitSource, check_commit, deploy_commit, is_retryable
 from swarmbus.features.applications.git.losses import list_lost_data
 from swarmbus.features.applications.workflows.data import written_files
+from swarmbus.features.applications.workflows.source.app_source import read_commit
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
@@ -23,6 +25,7 @@ from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.support.fakes.written_files import UPLOADS, report_written
 from tests.support.inputs.git_repositories import Repository
+from tests.support.running import run_async
 
 __all__ = ["run"]
 SECRET = "outside-marker"
@@ -236,3 +239,16 @@ def test_commit_with_embedded_repository_is_rejected(run: Any, repository: Repos
             await deploy(blog, repository, files, "web")
 
     run(test)
+
+
+def test_checkout_has_only_committed_files_and_no_untrusted_link(repository: Repository, tmp_path: Path) -> None:
+    (repository.directory / "link").symlink_to(tmp_path)
+    commit = repository.commit({"web/Dockerfile": "FROM scratch\nCOPY . ."})
+
+    async def list_files(path: str, *, is_trusted: bool) -> list[str]:
+        async with check_out(repository.directory, commit, path, "blog", is_trusted=is_trusted) as root:
+            assert read_commit(root / path) == (commit, "change", False)
+            return sorted(os.listdir(root))
+
+    assert run_async(list_files(".", is_trusted=True)) == ["link", "web"]
+    assert run_async(list_files("web", is_trusted=False)) == ["web"]

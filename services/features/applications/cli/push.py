@@ -7,7 +7,6 @@ it is forced, a push contains the last deployed commit, and the leader rejects i
 from __future__ import annotations
 
 import argparse
-import io
 import re
 import shlex
 import sys
@@ -19,8 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
-from swarmbus.cli.framework.command_context import Context, print_error_with_hints
-from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.features.applications.cli.deploy import add_deploy_arguments, create_options, deploy_and_report
@@ -32,8 +30,8 @@ from swarmbus.features.applications.git.repository import GitError, run_git
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
 from swarmbus.features.applications.workflows.source.setup_state import fetch_last_offer
-from swarmbus.features.releases.interface.values import Release, ReleaseState, find_code_release, find_current_release
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.features.releases.interface.values import Release, ReleaseState, find_current_release
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.stacks import list_stack_services
 
 BRANCHES: Final = ("refs/heads/main", "refs/heads/master")
@@ -41,36 +39,30 @@ PUSH_OPTIONS: Final = (
     "setup", "path", "build", "build-memory", "build-secret", "no-cache", "update-runtimes", "check-path", "timeout",
     "stable", "failure-action", "drop-settings", "prune", "replace", "allow-unset-variables",
 )  # fmt: skip  # several items per line
+_SUGGESTED_COMMAND: Final = re.compile(r"(?:^|`|[ &:|] )swarmctl (?!-|static\b)")
 
 
 class PushOutput(CommandOutput):
-    """Prints to standard error, without temporary paths. A quiet push prints only if it fails."""
+    """Omits temporary paths. Suggested commands select ``socket``, if it is set, instead of the current context."""
 
-    def __init__(self, *, is_quiet: bool) -> None:
-        stream = io.StringIO() if is_quiet else sys.stderr
-        super().__init__(stream, stream)
+    def __init__(self, socket: str | None) -> None:
+        super().__init__(sys.stderr)
+        self._selection = f"-s {shlex.quote(socket)} " if socket else ""
         self.named_flag = ""
         """The last flag in the output that a push takes as an option."""
 
     def print_to_stderr(self, text: str) -> None:
         self.named_flag = next((x for x in re.findall(r"--([a-z-]+)", text) if x in PUSH_OPTIONS), self.named_flag)
-        super().print_to_stderr(hide_checkout(text))
-
-    def print_buffered(self) -> None:
-        if isinstance(self.err, io.StringIO):
-            sys.stderr.write(self.err.getvalue())
-            self.out = self.err = sys.stderr
-        self.flush()
+        super().print_to_stderr(_SUGGESTED_COMMAND.sub(lambda x: x[0] + self._selection, hide_checkout(text)))
 
 
 class Push:
     """One push from a repository to an application."""
 
-    def __init__(self, repository: Path, remote: str, app: str, output: PushOutput) -> None:
+    def __init__(self, repository: Path, remote: str, app: str) -> None:
         self._repository = repository
         self.remote = remote
         self.app = app
-        self.output = output
         self.object_format = self._query("rev-parse", "--show-object-format")
         self._latest = 0
         self._base: Release | None = None
@@ -87,19 +79,19 @@ class Push:
     async def fetch_advertised_commit(self, context: Context) -> str:
         """Return the commit that needs no deployment, or an empty string."""
         history = await context.client.releases.list(self.app)
-        specs = [each.spec for each in await list_stack_services(context, self.app)]
+        images = {each.name: each.spec.task.container.image for each in await list_stack_services(context, self.app)}
         self._latest = history[-1].number if history else 0
         failed = {ReleaseState.FAILED, ReleaseState.ROLLING_BACK}
-        base = find_current_release([x for x in history if x.state not in failed and (specs or x.state.is_active)])
+        base = find_current_release([x for x in history if x.state not in failed and (images or x.state.is_active)])
         if base is None or not base.commit:
             return ""
-        self._base, names = base, {each.annotations.name for each in specs}
-        is_intact = base.images.keys() - base.one_time <= names and find_code_release(specs, [base]) is base
+        self._base = base
+        is_intact = all(images.get(name) == image for name, image in base.images.items() if name not in base.one_time)
         is_live = is_intact and base.state is ReleaseState.SUCCEEDED and base is find_current_release(history)
         if not is_live or base.is_dirty or (len(base.commit) == 64) != (self.object_format == "sha256"):
             return ""
         if not self._resolve(base.commit):  # Git suggests a pull, which this remote doesn't support.
-            self.output.print_to_stderr(f"note: {self.app} runs commit {base.commit[:12]}, which this clone lacks")
+            context.output.print_to_stderr(f"note: {self.app} runs commit {base.commit[:12]}, which this clone lacks")
         # Git sends its options only with a push, so `-o setup` needs a branch that isn't up to date.
         is_tip = base.commit in self._query("rev-parse", "HEAD", "--branches").split()
         return "" if is_tip and await fetch_last_offer(context, self.app) else base.commit
@@ -107,23 +99,9 @@ class Push:
     async def deploy(
         self, context: Context, source: str, target: str, options: Mapping[str, list[str]]
     ) -> CommandExitCode:
-        """Deploy one ref, and print the outcome. ``options`` has the values of each of the helper's options."""
-        try:
-            code = await self._deploy(context, source, target, options)
-        except SwarmError as error:
-            print_error_with_hints(self.output, error)
-            code = exit_code_for_error(error)
-        if flag := self.output.named_flag:
-            self.output.print_to_stderr(
-                f"note: in a push, write --{flag} as `-o {flag}`, and a value as `-o NAME=VALUE`"
-            )
-        return code
-
-    async def _deploy(
-        self, context: Context, source: str, target: str, options: Mapping[str, list[str]]
-    ) -> CommandExitCode:
+        """Deploy one ref. ``options`` has the values of each of the helper's options. Raises SwarmError."""
         flags = _parse_options(options["push-option"])
-        flags.name, flags.dry_run = self.app, "true" in options["dry-run"]
+        flags.name, flags.dry_run, flags.quiet = self.app, "true" in options["dry-run"], "0" in options["verbosity"]
         if not (commit := self._resolve(name := source.removeprefix("+"))):
             raise InvalidArgument.at(name, "is not a commit")
         # Git compared each lease with the advertised commit. Without one, it accepts a lease for an absent branch.
@@ -149,7 +127,7 @@ class Push:
             settings = replace(settings, build="prefer-cluster")
         drop = format_command("drop-settings")
         pusher = Pusher(detect_app_origin(Path()), self._base is not None, has_setup, flags.drop_settings, drop)
-        self.output.on_interrupt = "interrupted: no service was changed"
+        context.output.on_interrupt = "interrupted: no service was changed"
         async with open_commit(
             context, self.app, CommitSource(self._repository, commit, flags.path), pusher
         ) as checkout:

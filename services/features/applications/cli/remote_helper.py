@@ -1,6 +1,6 @@
 """``git-remote-swarmbus``: the protocol of gitremote-helpers(7), for URLs of the form ``swarmbus::[CONTEXT/]APP``.
 
-Invariants: only this module uses Git's pipes. Git receives ``ok`` only after the release has succeeded.
+Invariants: only this module uses Git's pipes. Git receives ``ok`` only if ``swarmctl deploy`` would succeed.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from swarmbus.cli.formatting.output import CommandOutput, run_with_safe_streams
 from swarmbus.cli.framework import runner
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts, find_selected_cluster
@@ -97,13 +98,12 @@ def _connect(remote: str, address: str) -> int:
     # With these variables, a Git command in the checkout would use the user's repository and index.
     for name in run_git(repository, "rev-parse", "--local-env-vars").split():
         os.environ.pop(name, None)
-    output = PushOutput(is_quiet="0" in pipes.options["verbosity"])
     socket = str(well_known_socket()) if cluster == LOCAL_CONTEXT else cluster or None
-    if socket and find_selected_cluster(socket) != find_selected_cluster(None):
-        output.print_to_stderr(f"note: {cluster} is not the current context, so add `-s {socket}` to swarmctl commands")
-    serve = Command(name="push", summary="", run=partial(_serve, pipes, Push(repository, remote, app, output)))
-    if code := runner.run("swarmctl deploy", serve, argparse.Namespace(socket=socket), output):
-        output.print_buffered()
+    output = PushOutput(socket if find_selected_cluster(socket) != find_selected_cluster(None) else None)
+    serve = Command(name="push", summary="", run=partial(_serve, pipes, Push(repository, remote, app)))
+    code = runner.run("swarmctl deploy", serve, argparse.Namespace(socket=socket), output)
+    if flag := output.named_flag:
+        output.print_to_stderr(f"note: in a push, write --{flag} as `-o {flag}`, and a value as `-o NAME=VALUE`")
     return code
 
 
@@ -132,11 +132,14 @@ async def _serve(pipes: _GitPipes, push: Push, context: Context, _: argparse.Nam
     else:
         if tags:
             context.output.print_to_stderr("warning: the tags are ignored, because the cluster stores no repository")
-        code = await push.deploy(context, sources[target], target, pipes.options)
+        try:
+            code = await push.deploy(context, sources[target], target, pipes.options)
+        except SwarmError as error:
+            print_error_with_hints(context.output, error)
+            code = exit_code_for_error(error)
         results = [f"error {target} the deployment failed" if code else f"ok {target}"]
         results += (f"error {each} up to date" for each in tags)
-    if code:
-        push.output.print_buffered()
+    context.output.flush()
     pipes.send(*results, "")
     await asyncio.to_thread(pipes.read_command)
     return code

@@ -1,7 +1,7 @@
 """Writes the files of a commit to a temporary directory.
 
-Invariants: the files have the committed bytes, and no link leads outside them. Git runs no hook or filter there, even
-with the user's configuration. The directory has no setting of the repository, so it has no credential.
+Invariants: the directory has only the committed bytes. In an untrusted commit, no link points outside it. Git runs no
+hook or filter there, even with the user's configuration, and has none of the repository's settings or credentials.
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ _HINT: Final = "commit the files themselves, or run `swarmctl deploy` in a compl
 
 
 @asynccontextmanager
-async def check_out(repository: Path, commit: str, path: str, name: str) -> AsyncIterator[Path]:
+async def check_out(repository: Path, commit: str, path: str, name: str, *, is_trusted: bool) -> AsyncIterator[Path]:
     """Yield the root of a checkout that is called ``name``. Raises InvalidArgument if ``path`` can't be deployed."""
     with TemporaryDirectory(prefix=CHECKOUT_PREFIX) as parent:
         root = Path(os.path.realpath(parent), name)  # noqa: ASYNC240 - the directory is local
         writing = asyncio.get_running_loop().run_in_executor(None, _write_files, repository, commit, path, root)
         try:
-            await asyncio.shield(writing)
+            links = await asyncio.shield(writing)
         finally:  # After an interrupt, Git must finish before its directory is removed.
             await asyncio.gather(writing, return_exceptions=True)
+        if not is_trusted:
+            await asyncio.to_thread(_remove_outside_links, root, path, links)
         yield root
 
 
@@ -47,7 +49,8 @@ def hide_checkout(text: str) -> str:
     return re.sub(rf"{root}\w+/[\w.-]+(/?)", lambda found: "" if found[1] else ".", text)
 
 
-def _write_files(repository: Path, commit: str, path: str, root: Path) -> None:
+def _write_files(repository: Path, commit: str, path: str, root: Path) -> list[str]:
+    """Return the names of the symbolic links."""
     _create_repository(repository, commit, root)
     lines = (each.partition("\t") for each in run_git(root, "ls-tree", "-rlz", "HEAD").split("\0") if each)
     entries = {name: fields.split() for fields, _, name in lines}
@@ -61,9 +64,6 @@ def _write_files(repository: Path, commit: str, path: str, root: Path) -> None:
         raise InvalidArgument.at("commit", f"cannot be checked out: {error}") from None
     run_git(root, "checkout-index", "--all", "--index")
     for name, (mode, *_) in entries.items():
-        if mode == _LINK and not _is_safe_link(root, root / name):
-            reason = "is a symbolic link that doesn't resolve inside the repository"
-            raise InvalidArgument.at(name, reason, hint="remove it, or replace it with a copy")
         # A Git command in such a directory would run the programs that its committed configuration names.
         if Path(name).name.upper() == "HEAD" and any(
             os.path.lexists((root / name).with_name(x)) for x in ("objects", "commondir")
@@ -77,13 +77,18 @@ def _write_files(repository: Path, commit: str, path: str, root: Path) -> None:
             raise InvalidArgument.at(name, "is stored in Git LFS, which can't be deployed from a commit", hint=_HINT)
     if not any(Path(name).parent.is_relative_to(path) for name in entries):
         raise InvalidArgument.at("path", "must be a directory with files in the commit", path)
+    return [name for name, fields in entries.items() if fields[0] == _LINK]
 
 
 def _create_repository(repository: Path, commit: str, root: Path) -> None:
-    """Create a repository that borrows the objects of another. It has the tags, from which builds derive versions."""
-    source, own = repository.absolute() / run_git(repository, "rev-parse", "--git-common-dir"), root / ".git"
+    """Create a repository that borrows the objects of another. It has the tags, from which builds derive versions.
+
+    It is outside the files, because a Dockerfile would copy it without its objects, and `go build` then fails.
+    """
+    source, own = repository.absolute() / run_git(repository, "rev-parse", "--git-common-dir"), root.parent / ".git"
     algorithm = {"GIT_DEFAULT_HASH": "sha256" if len(commit) == 64 else "sha1", "GIT_DEFAULT_REF_FORMAT": "files"}
-    run_git(root.parent, "init", "--quiet", "--template=", str(root), env=algorithm)
+    root.mkdir()
+    run_git(root, f"--git-dir={own}", f"--work-tree={root}", "init", "--quiet", "--template=", env=algorithm)
     tags = run_git(repository, "for-each-ref", "--format=%(objectname) %(refname)", "refs/tags")
     (own / "info").mkdir()
     for name, text in {
@@ -98,6 +103,11 @@ def _create_repository(repository: Path, commit: str, root: Path) -> None:
         shutil.copyfile(source / "shallow", own / "shallow")
 
 
-def _is_safe_link(root: Path, link: Path) -> bool:
+def _remove_outside_links(root: Path, path: str, links: list[str]) -> None:
     with reading_only_from(root):
-        return not link.readlink().is_absolute() and is_allowed_path(link)
+        outside = [x for x in links if (root / x).readlink().is_absolute() or not is_allowed_path(root / x)]
+    for name in outside:
+        if Path(name).is_relative_to(path):
+            reason = "is a symbolic link that doesn't resolve inside the repository"
+            raise InvalidArgument.at(name, reason, hint="remove it, or replace it with a copy")
+        (root / name).unlink()

@@ -137,7 +137,7 @@ async def open_commit(
     if path != ".":
         origin = origin._replace(subdirectory=path, location=f"{origin.location}/{path}")
     try:
-        async with check_out(source.repository, source.commit, path, app) as root:
+        async with check_out(source.repository, source.commit, path, app, is_trusted=pusher is not None) as root:
             check = partial(_check_stack, context, root / path, last, pusher)
             yield Checkout(root, path, origin, pusher is not None and pusher.is_same_app, check)
     except SwarmError as error:

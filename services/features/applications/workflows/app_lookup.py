@@ -81,15 +81,15 @@ async def find_directory_app(context: Context, directory: Path = Path(), *, is_r
         name = declared or default_stack_name(each)
         known = origins.get(name)
         targets = await asyncio.to_thread(list_push_targets, each)
-        own = _select_pushed_apps(context, targets) | (
-            {name} if known is not None and is_same_app(known, origin) else set()
-        )
+        own = _select_pushed_apps(context, targets)
+        if known is not None and (
+            is_same_app(known, origin) or (is_root and not await asyncio.to_thread(is_different_app, known, origin))
+        ):
+            own.add(name)
         if len(own) > 1:
             raise _build_choice_error(f"this repository deploys several applications: {', '.join(sorted(own))}")
         if own:
             return own.pop()
-        if known is not None and is_root and not await asyncio.to_thread(is_different_app, known, origin):
-            return name
         # A stack file with another name, as on a branch for staging, doesn't describe the repository's application.
         related = await list_related_apps(context, origins, origin._replace(repositories=()) if declared else origin)
         if len(related) == 1:

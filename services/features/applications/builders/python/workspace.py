@@ -150,7 +150,8 @@ class Workspace:
         """Give a copy the history of its repository, from which some build backends derive the version."""
         copy = self._copies / top.relative_to("/")
         if not (copy / ".git").exists():
-            _run_git(top, "clone", "--quiet", "--shared", "--bare", ".", str(copy / ".git"))
+            repository = _run_git(top, "rev-parse", "--absolute-git-dir")
+            _run_git(top, "clone", "--quiet", "--shared", "--bare", repository, str(copy / ".git"))
             _run_git(copy, "config", "core.bare", "false")
             _run_git(copy, "reset", "--quiet")
 

@@ -115,7 +115,11 @@ async def load_app_directory(
     accepted part of ``offer`` is stored first.
     """
     sources = [await asyncio.to_thread(read_stack_file, str(directory / each)) for each in files]
-    load = partial(load_app, directory, options, files, sources, checkout)
+
+    async def load(reporting: Context) -> LoadedApp:
+        with reading_only_from(checkout.root if checkout else None):
+            return await load_app(directory, options, files, sources, checkout, reporting)
+
     app, printed = await _load_and_report(context, load)
     if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
         # The stored variables can add a release process, volumes, and attachments.
@@ -154,18 +158,6 @@ async def load_app(
     context: Context,
 ) -> LoadedApp:
     """Return an application's stack. Changes nothing, and runs none of its code."""
-    with reading_only_from(checkout.root if checkout else None):
-        return await _load_app(directory, options, files, sources, checkout, context)
-
-
-async def _load_app(
-    directory: Path,
-    options: DeployOptions,
-    files: Sequence[Path],
-    sources: Sequence[tuple[str, str]],
-    checkout: Checkout | None,
-    context: Context,
-) -> LoadedApp:
     if sources:
         found = AppDefinition(", ".join(map(str, files)), "", {})
     else:
