@@ -29,6 +29,7 @@ from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requirement
 from swarmbus.agent.taskd.cgroups import NodeCgroups
 from swarmbus.agent.taskd.records import TaskSpec
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.operations.packages.downloads import get_channel_url
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.overlay_hosts import missing
@@ -104,9 +105,11 @@ def build_cluster(
 def _remove_services(node: SwarmNode) -> None:
     if node.running:
         with node.client() as admin:
-            spaces = [Path(f"/run/netns/swarmbus-task-{task.id}") for task in admin.tasks.list()]
+            tasks, spaces = admin.tasks.list(), []
             for service in admin.services.list():
-                admin.services.remove(service.id)
+                with suppress(FailedPrecondition, NotFound):  # A database is retained, and stops with the node.
+                    admin.services.remove(service.id)
+                    spaces += [Path(f"/run/netns/swarmbus-task-{x.id}") for x in tasks if x.service_id == service.id]
         wait_until(lambda: not any(map(Path.exists, spaces)), "the tasks' network namespaces are removed", 60)
 
 
