@@ -35,6 +35,7 @@ NEWER_VALUES = VALUES_OF_0_4_0 | {
     "input_digests": ("digest",),
     "commit": "abc",
     "commit_message": "Fix",
+    "commit_path": "web",
     "is_dirty": True,
     "notices": (1,),
 }
