@@ -38,7 +38,7 @@ from swarmbus.agent.drivers.isolation.confinement import find_missing_requiremen
 from swarmbus.agent.drivers.local_volumes import restrict_volumes_directory
 from swarmbus.agent.drivers.process import task as process_task
 from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requirement
-from swarmbus.agent.drivers.process.builds.task import BuildController
+from swarmbus.agent.drivers.process.builds.task import BuildController, ProxiedController
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
 from swarmbus.agent.drivers.process.spec import BUILD_OPTIONS, OPTIONS
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
@@ -50,7 +50,7 @@ from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.workloads.build_tasks import is_build_task
+from swarmbus.kit.model.workloads.build_tasks import PROXY_OPTION, is_build_task
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
@@ -191,6 +191,8 @@ class ProcessDriver:
     def _create_controller(self, task_id: TaskId, bundle: TaskBundle | None) -> process_task.ProcessController:
         if bundle is not None and is_build_task(bundle.spec.task):
             return BuildController(task_id, bundle, self._state)
+        if bundle is not None and PROXY_OPTION in bundle.spec.task.driver_options:
+            return ProxiedController(task_id, bundle, self._state)
         return process_task.ProcessController(task_id, bundle, self._state)
 
     def _owns_task(self, task_id: str) -> bool:

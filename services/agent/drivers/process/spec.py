@@ -47,7 +47,7 @@ from swarmbus.agent.taskd.records import LOG_BYTES_MAX, LOG_FILES_MAX, TaskSpec,
 from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Mount, Ulimit
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
-from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_problems, is_confined
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
@@ -70,6 +70,7 @@ OPTIONS: Final = (
 )
 BUILD_OPTIONS: Final = (
     Option(name=BUILD_OPTION, kind=OptionKind.TEXT, default="", meaning="cache of a build; set by the leader"),
+    Option(name=PROXY_OPTION, kind=OptionKind.TEXT, default="", meaning="use the node's proxy; set by the leader"),
     Option(name=NODES_OPTION, kind=OptionKind.TEXT, default="", meaning="hosts closed to a build; set by the leader"),
 )
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -18,7 +18,7 @@ from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION
+from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED
 
 SANDBOX: Final = "sandbox"
@@ -57,7 +57,7 @@ _SANDBOX_MOUNTS: Final = {
 }
 _LOGS: Final = frozenset({"log_bytes_max", "log_files_max"})
 OPTIONS: Final[Mapping[str, frozenset[str]]] = {
-    "process": _LOGS | {BUILD_OPTION, NODES_OPTION},
+    "process": _LOGS | {BUILD_OPTION, NODES_OPTION, PROXY_OPTION},
     "oci": _LOGS | {"network"},
     "docker": frozenset({"network"}),
 }

@@ -49,7 +49,20 @@ _FULL_BYTES: Final = 4 << 20
 _OUT_OF_MEMORY: Final = api.Exit(signal=SIGKILL, oom=True)
 
 
-class BuildController(ProcessController):
+class ProxiedController(ProcessController):
+    """Controls a confined task that reaches other hosts as its node does."""
+
+    def _require_bundle(self) -> api.TaskBundle:
+        bundle = super()._require_bundle()
+        env = (*map("=".join, network.build_registry_env_vars(self._directory).items()), *bundle.container.env)
+        return dataclasses.replace(bundle, container=replace(bundle.container, env=env))
+
+    def _create_task_directory(self, bundle: api.TaskBundle, isolation: IsolationSettings | None) -> None:
+        super()._create_task_directory(bundle, isolation)
+        network.write_registry_files(self._directory)
+
+
+class BuildController(ProxiedController):
     _limit: api.Exit | None = None
     """The exit that describes the limit that the build has reached."""
     _lacks_space = False
@@ -97,7 +110,6 @@ class BuildController(ProcessController):
         bundle = super()._require_bundle()
         path = f"{SWARMBUS_BIN_DIR}:{os.environ.get('PATH') or DEFAULT_PATH}"
         variables = {"PATH": path, "HOME": SCRATCH_DIR, "TMPDIR": os.path.join(CACHE_DIR, "tmp")}
-        variables |= network.build_registry_env_vars(self._directory)
         container = replace(
             bundle.container,
             env=(*map("=".join, variables.items()), *bundle.container.env),
@@ -122,10 +134,6 @@ class BuildController(ProcessController):
 
     def _choose_isolation(self, bundle: api.TaskBundle) -> IsolationSettings:
         return IsolationSettings(sandboxed=True, uid=derive_user_id(f"build/{self._cache}"))
-
-    def _create_task_directory(self, bundle: api.TaskBundle, isolation: IsolationSettings | None) -> None:
-        super()._create_task_directory(bundle, isolation)
-        network.write_registry_files(self._directory)
 
     def _build_taskd_spec(self, prepared: PreparedTaskRecord) -> TaskSpec:
         spec = super()._build_taskd_spec(prepared)

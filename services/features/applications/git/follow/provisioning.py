@@ -41,7 +41,7 @@ from swarmbus.kit.model.states import Availability, FailureAction, NodeState, Ro
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.app_domains import HTTPS_PORT
-from swarmbus.kit.model.workloads.build_tasks import BUILD_REQUIREMENTS
+from swarmbus.kit.model.workloads.build_tasks import BUILD_REQUIREMENTS, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.state.state import StoreState
@@ -110,7 +110,7 @@ def plan_follower(state: StoreState, follow: Follow, ids: IdSource, now: float, 
     if service is not None and not _is_owned(service):
         raise FailedPrecondition(f"another service has the name {follow.name}: remove it")
     old = _build_spec(follow, secret, network) if service is None else service.spec
-    # The version makes an upgrade replace the task. An admin's other changes, such as a proxy variable, remain.
+    # The version makes an upgrade replace the task. An admin's other changes, such as a memory limit, remain.
     container = replace(old.task.container, labels={**old.task.container.labels, FOLLOWER_LABEL: VERSION})
     task = replace(old.task, container=container, placement=_choose_placement(state, old.task.placement.constraints))
     spec = replace(old, task=task, endpoint=_build_endpoint(state, follow.app, follow.effective_settings.webhook_host))
@@ -191,6 +191,7 @@ def _build_spec(follow: Follow, secret: Secret, network: Network) -> specs.Servi
     )
     task = specs.TaskSpec(
         driver="process",
+        driver_options={PROXY_OPTION: "true"},
         container=container,
         resources=specs.ResourceRequirements(limits=specs.Resources(memory_bytes=_MEMORY_BYTES)),
         networks=(specs.NetworkAttachmentConfig(target=network.id),),
