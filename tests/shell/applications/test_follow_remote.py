@@ -5,13 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 from threading import Thread
+from types import SimpleNamespace
 
 import pytest
 
 from swarmbus.features.applications.core.follow_messages import FollowSettings
+from swarmbus.features.applications.git.checkout import check_out
 from swarmbus.features.applications.git.follow.remote import read_branch
 from swarmbus.features.applications.git.repository import GitError
+from swarmbus.kit.errors import InvalidArgument
+from tests.support.inputs.git_repositories import Repository
+from tests.support.running import run_async
 
 COMMIT = "a" * 40
 
@@ -64,3 +70,11 @@ def test_follower_sends_no_token_after_redirect(old: tuple[str, ...], new: tuple
         with pytest.raises(GitError):
             read_branch(FollowSettings(id="", url=url, token="hidden"))
         assert not logins
+
+
+def test_checkout_rejects_commit_that_would_fill_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    repository = Repository(tmp_path / "shop", tmp_path / "unused.sock", "shop")
+    commit = repository.commit({"zeros": "0" * (1 << 20)})
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=2 << 20))
+    with pytest.raises(InvalidArgument, match="needs 3 MiB of free disk space"):
+        run_async(check_out(repository.directory, commit, ".", "shop", is_trusted=False).__aenter__())

@@ -54,8 +54,12 @@ def _write_files(repository: Path, commit: str, path: str, root: Path) -> list[s
     _create_repository(repository, commit, root)
     lines = (each.partition("\t") for each in run_git(root, "ls-tree", "-rlz", "HEAD").split("\0") if each)
     entries = {name: fields.split() for fields, _, name in lines}
-    if len(entries) > FILES_MAX or sum(int(x[3]) for x in entries.values() if x[3].isdigit()) > BYTES_MAX:
+    size = sum(int(x[3]) for x in entries.values() if x[3].isdigit())
+    if len(entries) > FILES_MAX or size > BYTES_MAX:
         raise InvalidArgument.at("commit", f"must have at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB")
+    # A small download can expand to fill a node's disk, and the files are packed again for their build.
+    if (needed := 3 * (size + 4096 * len(entries))) > shutil.disk_usage(root).free:
+        raise InvalidArgument.at("commit", f"needs {needed >> 20} MiB of free disk space in {gettempdir()}")
     if absent := [name for name, fields in entries.items() if fields[0] != _SUBMODULE and not fields[3].isdigit()]:
         raise InvalidArgument.at(absent[0], "is missing from this partial clone", hint="check out all files first")
     try:

@@ -22,7 +22,6 @@ from swarmbus.kit.errors import ResourceExhausted, SwarmError
 from swarmbus.operations.context import CallbackReporter, Context
 
 FETCH_BYTES_MAX: Final = 512 << 20
-FREE_BYTES_MIN: Final = 3 * FETCH_BYTES_MAX
 _ERROR_LENGTH_MAX: Final = 4000
 
 
@@ -45,15 +44,15 @@ def run_job(app: str, credential: str, job: FollowerJob, repository: Path) -> Fo
 
 def _fetch_within_limit(job: FollowerJob, commit: str, repository: Path) -> None:
     repository.mkdir()
-    if shutil.disk_usage(repository).free < FREE_BYTES_MIN:
-        raise ResourceExhausted(f"the follower's node has less than {FREE_BYTES_MIN >> 20} MiB of free disk space")
+    size_max = min(FETCH_BYTES_MAX, shutil.disk_usage(repository).free // 3)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (FETCH_BYTES_MAX, limits[1]))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size_max, limits[1]))
     try:
         fetch_commit(job.settings, commit, repository)
     except SwarmError:
-        if any(each.stat().st_size >= FETCH_BYTES_MAX for each in repository.glob("objects/pack/*")):
-            raise ResourceExhausted(f"the commit is larger than {FETCH_BYTES_MAX >> 20} MiB") from None
+        if any(each.stat().st_size >= size_max for each in repository.glob("objects/pack/*")):
+            limit = f"{FETCH_BYTES_MAX >> 20} MiB, or a third of the node's free disk space"
+            raise ResourceExhausted(f"the commit is larger than {limit}") from None
         raise
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
