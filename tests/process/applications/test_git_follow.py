@@ -106,7 +106,7 @@ class Shop:
 
     def unfollow_all(self) -> None:
         for each in self.list_follows():
-            for line in ("git logs", "why", "git unfollow"):
+            for line in ("git logs", "why", "git unfollow --force"):
                 self.run(f"{line} {each.app}", code=None)
 
 
@@ -136,6 +136,8 @@ def hand_over(shop: Shop, token: str) -> None:
         assert "follows main" in shop.run(follow, stdin=token)
         shop.expect(commit)
     assert pages.keys() == {"v1"}
+    probe = 'test -n "$HTTPS_PROXY" && grep -q CERTIFICATE "$GIT_SSL_CAINFO"'
+    shop.cluster.swarmctl("exec", shop.list_follows()[0].service, "sh", "-c", probe)
     assert [each.id for each in servers] == [each.id for each in shop.admin.services.tasks("shop_db")]
     assert "has no branch 'mian'" in shop.run(f"git follow shop {shop.url} --branch mian", code=None)
 
@@ -155,7 +157,7 @@ def add_webhook_and_roll_back(shop: Shop) -> None:
     shop.run("stack rollback --stable=0s shop")
     page, count = shop.nodes.get(8080), len(shop.admin.releases.list("shop"))
     shop.replace_follower(f"git follow shop {shop.url} --webhook {HOOKS}")
-    assert (shop.list_follows()[0].state, len(shop.admin.releases.list("shop"))) == ("deployed", count)
+    assert (shop.list_follows()[0].state, len(shop.admin.releases.list("shop"))) == ("replaced", count)
     assert shop.nodes.get(8080) == page != "v6"
     secret = shop.printed.split("Secret: ")[1].split()[0]
     shop.admin.services.wait(shop.list_follows()[0].service)

@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.permissions.check import PermissionCheck, authoriz
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.git.follow import controller, status
+from swarmbus.features.applications.git.follow.leader import FollowLeader
 from swarmbus.features.applications.git.follow.records import FOLLOWS
 from swarmbus.features.applications.objects import FOLLOW_KIND, FOLLOWER_LABEL
 from swarmbus.kit.bus.node_key import derive_key_pair
@@ -24,12 +25,12 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, P
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.exec import OpenExec, RunCommand
 from swarmbus.kit.model.objects import Node, NodeStatus, Service
-from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.specs import Annotations, EndpointSpec, SecretSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, NodeState, Role, TaskState
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op, create
-from tests.shell.releases.test_releases import Blog, acting_as, render, run
+from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.support.fakes.pki import web_certificate
 from tests.support.waiting import eventually
 
@@ -176,6 +177,40 @@ def test_follower_loses_access_on_unfollow_or_removal(run: Any, removes_app: boo
     run(test)
 
 
+def test_unfollow_needs_force_during_release_of_follower(run: Any) -> None:
+    web = {"image": "v1", "deploy": {**QUICK, "placement": {"constraints": ["node.id==worker"]}}}
+
+    async def test(blog: Blog) -> None:
+        await follow(blog)
+        with acting_with(get_credential(blog)):
+            deploying = await blog.start_watched_release(render(web=web))
+        with pytest.raises(FailedPrecondition, match="release 1 is deploying"):
+            await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
+        deploying.cancel()
+        await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog", force=True))
+        await eventually(lambda: not list_owned(blog))
+
+    run(test)
+
+
+def test_leader_stops_periodic_work_after_last_unfollow(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    results, reconcile = list[bool](), FollowLeader.reconcile
+
+    async def record(leader: FollowLeader) -> bool:
+        results.append(await reconcile(leader))
+        return results[-1]
+
+    async def test(blog: Blog) -> None:
+        await follow(blog)
+        assert all(results)
+        await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
+        await eventually(lambda: not results[-1] and not list_owned(blog))
+
+    monkeypatch.setattr(FollowLeader, "reconcile", record)
+    monkeypatch.setattr(controller, "RECONCILE_S", 3600.0)  # Each step's write must trigger the next step.
+    run(test)
+
+
 def test_leader_repairs_follower_after_cluster_changes(run: Any) -> None:
     async def test(blog: Blog) -> None:
         service = await follow(blog)
@@ -202,6 +237,12 @@ def test_polls_cause_no_writes_and_each_problem_is_one_issue(run: Any, monkeypat
         await blog.client.secrets.create(certificate)
         await propose(blog, webhook_host=host)
         await eventually(lambda: blog.state.services[service.id].spec.endpoint.ports)
+        (port,) = blog.state.services[service.id].spec.endpoint.ports
+        port = replace(port, ingress=replace(port.ingress, http=replace(port.ingress.http, paths=("/blog/x",))))
+        name = Annotations(name="blog_hook", labels={STACK_LABEL: "blog"})
+        rival = ServiceSpec(annotations=name, task=TaskSpec(driver="fake"), endpoint=EndpointSpec(ports=(port,)))
+        with acting_as("ana"), pytest.raises(InvalidArgument, match=f"already serves {host}"):
+            await blog.client.services.create(rival)
         await propose(blog, "the server rejected the token", token="wrong")
         (job,) = (await report(blog, commit=COMMIT)).jobs
         assert job.settings.token == TOKEN

@@ -15,9 +15,12 @@ from swarmbus.features.applications.git.follow.decisions import advance_follow, 
 from swarmbus.features.applications.git.follow.records import Follow, Proposal
 from swarmbus.features.applications.git.follow.settings import merge_settings
 from swarmbus.features.applications.git.follow.webhook import WebhookReceiver
+from swarmbus.features.applications.git.follow.workflow import list_firewall_hints
 from swarmbus.features.releases.records import Release, ReleaseState
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.states import Role
 from tests.support.running import run_async
+from tests.unit.kit.test_host_firewall import node
 
 SETTINGS = messages.FollowSettings(id="s", url="https://example.org/shop.git", branch="main", token="hidden")
 IDLE = Follow(app="shop", name="git-shop", webhook_secret="", settings=SETTINGS)
@@ -46,7 +49,7 @@ def test_follow_deploys_only_last_of_commits_that_arrive_during_deployment() -> 
 def test_follow_keeps_rollback_after_restart_until_branch_moves() -> None:
     history = release("b"), release("a", number=2, restores=1)
     done = poll(poll(IDLE, "b"), "b", history[0], error="")
-    assert poll(done, "b", *history, task="new") == done
+    assert poll(done, "b", *history, task="new").attempt == replace(done.attempt, state="replaced")
     assert poll(done, "a", *history).attempt.state == "deploying"
 
 
@@ -63,6 +66,27 @@ def test_follow_waits_for_other_release_without_using_retries() -> None:
     waiting = poll(poll(IDLE, "a"), "a", release("z", "deploying"), **FAULT)
     assert (waiting.attempt.state, waiting.attempt.retries) == ("waiting", 0)
     assert poll(waiting, "a", release("z")).attempt.state == "deploying"
+
+
+@pytest.mark.parametrize(
+    ("later", "state"),
+    [
+        (release("a", number=2, is_dirty=True), "replaced"),
+        (release("z", "rolled back", 2), "deployed"),
+        (release("", number=2, is_partial=True), "deployed"),
+    ],
+)
+def test_follow_reports_commit_as_deployed_only_while_live(later: Release, state: str) -> None:
+    assert poll(poll(IDLE, "a"), "a", release("a"), later, error="").attempt.state == state
+
+
+def test_follow_does_not_count_uncommitted_deployment_as_its_own() -> None:
+    assert poll(poll(IDLE, "a"), "a", release("a", is_dirty=True), **FAULT).attempt.number == 2
+
+
+def test_follow_does_not_undo_rollback_before_retry() -> None:
+    retrying = poll(poll(IDLE, "a"), "a", **FAULT)
+    assert poll(retrying, "a", release("z", restores=1), now=999.0).attempt.state == "failed"
 
 
 def test_follow_does_not_undo_rollback_during_build() -> None:
@@ -140,3 +164,18 @@ def test_webhook_triggers_poll_only_when_signed(body: str, secret: bytes, header
 
     run_async(send())
     assert (int(writer.write.call_args.args[0].split()[1]), trigger.called) == (code, code == 200)
+
+
+@pytest.mark.parametrize(
+    ("tool", "command"),
+    [
+        ("ufw allow", "ufw allow from 169.254.0.0/16 to any port 4242 proto tcp"),
+        ("nft inet filter input", "nft insert rule inet filter input ip saddr 169.254.0.0/16 tcp dport 4242 accept"),
+        ("iptables filter INPUT", "iptables -I INPUT -s 169.254.0.0/16 -p tcp --dport 4242 -j ACCEPT"),
+        ("firewalld public allow", "family=ipv4 source address=169.254.0.0/16 port port=4242 protocol=tcp accept"),
+    ],
+)
+def test_follow_suggests_firewall_rule_that_admits_only_tasks(tool: str, command: str) -> None:
+    nodes = node(1), node(2, f"HostFirewall/4/tcp/closed/23-65535/{tool}")
+    (hint,) = list_firewall_hints(replace(each, role=Role.MANAGER, remote_addr="10.0.0.1:4242") for each in nodes)
+    assert command in hint

@@ -6,8 +6,6 @@ import argparse
 import asyncio
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from swarmbus.cli.formatting.listing import show_list
@@ -26,14 +24,6 @@ from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stacks import check_stack_name
 
 HEADER = ("APP", "REPOSITORY", "BRANCH", "COMMIT", "STATE", "LAST POLL", "ERROR")
-
-
-@contextmanager
-def _explain_old_leader() -> Iterator[None]:
-    try:
-        yield
-    except Unimplemented:
-        raise FailedPrecondition("a manager's version cannot follow branches: upgrade every manager") from None
 
 
 def _add_follow_arguments(parser: CommandParser) -> None:
@@ -72,8 +62,8 @@ async def _follow(context: Context, flags: argparse.Namespace) -> None:
         stack=app, url=flags.url, branch=flags.branch, path=flags.path, token=token, webhook_host=flags.webhook
     )
     deployment = Deployment(context, DeployOptions(name=app), DeploymentObserver())
-    with _explain_old_leader():
-        found = await follow_branch(deployment, request)
+    await _fetch_follows(context, app)  # Rejects a leader of an earlier version.
+    found = await follow_branch(deployment, request)
     (status,) = found.follows
     output.print_line(f"{app} follows {status.describe(await fetch_cluster_time(context))}")
     if flags.webhook:
@@ -83,8 +73,10 @@ async def _follow(context: Context, flags: argparse.Namespace) -> None:
 
 
 async def _fetch_follows(context: Context, app: str = "") -> messages.FollowList:
-    with _explain_old_leader():
+    try:
         return await call_method(context.client, messages.LIST_FOLLOWS, messages.ListFollowsRequest(stack=app))
+    except Unimplemented:
+        raise FailedPrecondition("a manager's version cannot follow branches: upgrade every manager") from None
 
 
 async def _find_follow(context: Context, flags: argparse.Namespace) -> tuple[messages.FollowStatus, str]:
@@ -141,9 +133,15 @@ async def _retry(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line(f"requested a deployment of {status.branch}: `swarmctl git ls` shows its result")
 
 
+def _add_unfollow_arguments(parser: CommandParser) -> None:
+    _add_app(parser)
+    add_boolean_flag(parser, "--force", help="also stop the follower's release, which can leave it partly applied")
+
+
 async def _unfollow(context: Context, flags: argparse.Namespace) -> None:
     status, _ = await _find_follow(context, flags)
-    await send_write(context.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack=status.app))
+    request = messages.UnfollowRequest(stack=status.app, force=flags.force)
+    await send_write(context.client, messages.UNFOLLOW_BRANCH, request)
     context.output.print_line(f"{status.app} no longer follows {status.url}, and keeps running")
     if status.state is messages.FollowState.DEPLOYING:
         context.output.print_to_stderr(f"warning: a deployment was stopped: see `swarmctl stack history {status.app}`")
@@ -175,7 +173,7 @@ COMMANDS = (
     Command(name="ls", summary="list followed branches", arguments=add_list_output_flags, run=_list, aliases=("list",)),
     Command(name="logs", summary="show the output of deployments", arguments=_add_logs_arguments, run=_show_logs),
     Command(name="retry", summary="deploy the branch's current commit again", arguments=_add_app, run=_retry),
-    Command(name="unfollow", summary="stop deploying a branch", arguments=_add_app, run=_unfollow),
+    Command(name="unfollow", summary="stop deploying a branch", arguments=_add_unfollow_arguments, run=_unfollow),
     Command(
         name="serve",
         summary="run a follower",

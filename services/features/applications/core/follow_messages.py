@@ -17,6 +17,8 @@ class FollowState(StrEnum):
     """The settings aren't verified yet, or another release is in progress."""
     DEPLOYING = "deploying"
     DEPLOYED = "deployed"
+    REPLACED = "replaced"
+    """The commit was deployed, but a rollback or another deployment has replaced it."""
     RETRYING = "retrying"
     FAILED = "failed"
     PAUSED = "paused"
@@ -51,6 +53,8 @@ class UnfollowRequest(Order, frozen=True, kw_only=True):
 
     stack: str
     settings_id: str = ""
+    force: bool = False
+    """Whether to stop the follower's active release, which needs its user both to finish and to roll back."""
 
 
 class RetryFollowRequest(Order, frozen=True, kw_only=True):

@@ -138,25 +138,29 @@ def _select_blocks(report: FirewallReport, port: int, protocol: Protocol, versio
     return (each for each in blocks if any(first <= port <= last for first, last in each.ranges))
 
 
-def format_open_command(tools: Sequence[str], protocol: Protocol, first: int, last: int = 0) -> str:
-    """Return the shell command, for root, that opens a port or a range of ports to every client."""
+def format_open_command(tools: Sequence[str], protocol: Protocol, first: int, last: int = 0, source: str = "") -> str:
+    """Return the shell command, for root, that opens a port or a range of ports to an IPv4 subnet or to everyone."""
     name, commands = protocol.name.lower(), []
     ports = str(first) if last <= first else f"{first}-{last}"
     for tool in tools:
         match tool.split():
             case ["ufw", verb]:
-                commands.append(f"ufw {'prepend ' * (verb == 'prepend')}allow {ports.replace('-', ':')}/{name}")
+                rule = f"from {source} to any port {ports} proto {name}" if source else f"{ports}/{name}"
+                commands.append(f"ufw {'prepend ' * (verb == 'prepend')}allow {rule.replace('-', ':')}")
             case ["firewalld", zone, chain]:
-                rich_rule = f"--add-rich-rule='rule priority=-32768 port port={ports} protocol={name} accept'"
-                option = f"--add-port={ports}/{name}" if chain == "allow" else rich_rule
+                only = source and f"family=ipv4 source address={source} "
+                rich_rule = f"--add-rich-rule='rule priority=-32768 {only}port port={ports} protocol={name} accept'"
+                option = f"--add-port={ports}/{name}" if chain == "allow" and not source else rich_rule
                 commands += (f"firewall-cmd {each}--zone={zone} {option}" for each in ("", "--permanent "))
             case ["nft", family, table, chain, kind]:
                 match = "ct status dnat" if kind == "forward" else f"meta l4proto {name} ct original proto-dst {ports}"
                 commands.append(f"nft insert rule {family} {table} {chain} {match} accept")
             case ["nft", *path]:
-                commands.append(f"nft insert rule {' '.join(path)} {name} dport {ports} accept")
+                only = source and f"ip saddr {source} "
+                commands.append(f"nft insert rule {' '.join(path)} {only}{name} dport {ports} accept")
             case [program, table, chain, *kind_of_dnat]:
                 where = f"-I {chain}" if table == "filter" else f"-t {table} -I {chain}"
+                where += source and f" -s {source}"
                 option = "-m conntrack --ctorigdstport" if kind_of_dnat else "--dport"
                 commands.append(f"{program} {where} -p {name} {option} {ports.replace('-', ':')} -j ACCEPT")
             case _:

@@ -13,7 +13,7 @@ from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.git.follow.status import Contacts
 from swarmbus.features.applications.objects import FOLLOW_KIND
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.objects import Resource, Service
+from swarmbus.kit.model.objects import Network, Resource, Service
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.store.replica import ChangeBatch
 
@@ -44,16 +44,16 @@ class FollowController(Controller):
         return FollowLeader(self._requests, self._contacts)
 
     def _on_store_changes(self, batch: ChangeBatch) -> None:
-        if batch.reset or any(isinstance(each.object, Resource | Service) for each in batch.events):
+        if batch.reset or any(isinstance(each.object, Resource | Service | Network) for each in batch.events):
             self._changed.set()
 
     async def run_as_leader(self) -> None:
         try:
             while True:
                 self._changed.clear()
-                if is_used := self._requests.state.find_id_by_name(Table.EXTENSION, FOLLOW_KIND):
+                if is_used := bool(self._requests.state.find_id_by_name(Table.EXTENSION, FOLLOW_KIND)):
                     with suppress(SwarmError):
-                        await self._leader.reconcile()
+                        is_used = await self._leader.reconcile()
                     await asyncio.sleep(_PAUSE_S)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._changed.wait(), RECONCILE_S if is_used else None)

@@ -22,7 +22,7 @@ from swarmbus.features.applications.core.follow_messages import (
     FollowState,
 )
 from swarmbus.features.applications.git.follow.records import Attempt, Follow
-from swarmbus.features.releases.interface.values import Release, ReleaseState
+from swarmbus.features.releases.interface.values import Release, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition
 
 RETRY_DELAYS_S: Final = (15.0, 60.0, 240.0)
@@ -38,6 +38,7 @@ def apply_report(follow: Follow, report: FollowerReport, releases: Sequence[Rele
     result = results.get(str(attempt.number)) if attempt.task_id == report.task_id else _INTERRUPTED
     if attempt.state is FollowState.DEPLOYING and result is not None:
         attempt = _finish_attempt(attempt, result, releases, now)
+    attempt = _track_later_releases(attempt, releases)
     if follow.is_paused or follow.settings is None or poll is None or poll.settings_id != follow.settings.id:
         return replace(follow, attempt=attempt)
     if poll.error:
@@ -63,7 +64,7 @@ def apply_report(follow: Follow, report: FollowerReport, releases: Sequence[Rele
 
 def _finish_attempt(attempt: Attempt, result: FollowerResult, releases: Sequence[Release], now: float) -> Attempt:
     later = [each for each in releases if each.number > attempt.after_release]
-    own = next((x for x in reversed(later) if x.commit == attempt.commit and not (x.restores or x.is_partial)), None)
+    own = next((x for x in reversed(later) if _has_commit(x, attempt) and not (x.restores or x.is_partial)), None)
     if own is not None and own.state.is_active:
         return attempt
     failed = replace(attempt, state=FollowState.FAILED, finished_at=now, error=result.error, output=result.output)
@@ -80,6 +81,20 @@ def _finish_attempt(attempt: Attempt, result: FollowerResult, releases: Sequence
     if result.is_retryable and attempt.retries < len(RETRY_DELAYS_S):
         return replace(failed, state=FollowState.RETRYING, retries=attempt.retries + 1)
     return failed
+
+
+def _track_later_releases(attempt: Attempt, releases: Sequence[Release]) -> Attempt:
+    later = [each for each in releases if each.number > attempt.after_release]
+    if attempt.state is FollowState.RETRYING and any(each.restores for each in later):
+        return replace(attempt, state=FollowState.FAILED)  # A retry would undo the rollback.
+    current = find_current_release([each for each in later if not each.state.is_active])
+    if current and attempt.state in {FollowState.DEPLOYED, FollowState.REPLACED}:
+        return replace(attempt, state=FollowState.DEPLOYED if _has_commit(current, attempt) else FollowState.REPLACED)
+    return attempt
+
+
+def _has_commit(release: Release, attempt: Attempt) -> bool:
+    return release.commit == attempt.commit and not release.is_dirty
 
 
 def assign_work(follow: Follow, task_id: str) -> FollowerWork:

@@ -18,7 +18,7 @@ from swarmbus.features.applications.git.follow.settings import merge_settings
 from swarmbus.features.applications.git.follow.status import Contact, Contacts, build_status
 from swarmbus.features.releases.interface.values import Release, decode_releases, get_release_stack
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.security.users import UserRole, parse_caller_name
@@ -28,7 +28,6 @@ from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
 
 PROPOSAL_S: Final = 900.0
-_STEPS_MAX: Final = 3
 
 
 class FollowLeader:
@@ -59,6 +58,12 @@ class FollowLeader:
             old = self._find(request.stack)
             if old.proposal and old.proposal.settings.id == request.settings_id:
                 return replace(old, proposal=None) if old.settings else None
+            for each in () if request.settings_id or request.force else self._list_releases(old.app, old.name):
+                if each.state.is_active:
+                    raise FailedPrecondition(
+                        f"cannot unfollow {old.app} while the follower's release {each.number} is {each.state}: try "
+                        "again when it has finished, or use --force, which can leave it partly applied"
+                    )
             return old if request.settings_id else None
 
         await self._change(context, request.stack, withdraw)
@@ -108,8 +113,8 @@ class FollowLeader:
         is_waiting = proposal.is_verified and not provisioning.is_app_shared(self._state, request.stack)
         return replace(reply, proposal_id=proposal.settings.id, rejection=proposal.rejection, needs_sharing=is_waiting)
 
-    async def reconcile(self) -> None:
-        """Each write is planned from the state at that moment, because requests run in between."""
+    async def reconcile(self) -> bool:
+        """Return whether work remains. Each write is planned from the current state, as requests run in between."""
         state, requests = self._state, self._requests
         for app in [each.app for each in list_follows(state)]:
             if follow := FOLLOWS.read(state, app):
@@ -126,32 +131,31 @@ class FollowLeader:
         needed = {each.name for each in list_follows(state) if each.needs_follower}
         for name in self._contacts.keys() - needed:
             del self._contacts[name]
-        for op in provisioning.plan_removals(state, needed):
+        for op in (removals := provisioning.plan_removals(state, needed)):
             await requests.commit((op,), "git follow")
+        return bool(removals or list_follows(state))
 
     async def _provision(self, app: str) -> None:
         requests, now = self._requests, self._requests.now()
-        for _ in range(_STEPS_MAX):
-            if (follow := FOLLOWS.read(self._state, app)) is None or not follow.needs_follower:
-                return
-            contact = self._contacts.setdefault(follow.name, Contact(now))
-            is_busy = follow.attempt.state is messages.FollowState.DEPLOYING and not contact.is_silent(now)
-            try:
-                ops = provisioning.plan_follower(self._state, follow, requests.runtime.ids, now, is_busy=is_busy)
-                contact.problem = ""
-            except SwarmError as error:
-                ops, contact.problem = (), f"cannot run the follower: {error}"
-            if not ops or not await requests.commit(ops, "git follow"):
-                return
+        if (follow := FOLLOWS.read(self._state, app)) is None or not follow.needs_follower:
+            return
+        contact = self._contacts.setdefault(follow.name, Contact(now))
+        is_busy = follow.attempt.state is messages.FollowState.DEPLOYING and not contact.is_silent(now)
+        try:
+            ops = provisioning.plan_follower(self._state, follow, requests.runtime.ids, now, is_busy=is_busy)
+            await requests.commit(ops, "git follow")
+            contact.problem = ""
+        except SwarmError as error:
+            contact.problem = f"cannot run the follower: {error}"
 
     def _find(self, app: str) -> Follow:
         if (follow := FOLLOWS.read(self._state, app)) is None:
             raise NotFound(f"application {app!r} follows no branch: see `swarmctl git ls`")
         return follow
 
-    def _list_releases(self, app: str) -> list[Release]:
+    def _list_releases(self, app: str, author: str = "") -> list[Release]:
         own = (each for each in self._state.resources.values() if get_release_stack(each) == app)
-        return [each.release for each in decode_releases(own)]
+        return [x.release for x in decode_releases(own) if not author or (x.author and x.author.name == author)]
 
     async def _change(self, context: Context, app: str, change: Callable[[], Follow | None]) -> None:
         def evaluate() -> RequestResult:

@@ -73,9 +73,7 @@ def describe_follow(context: IssueContext, stack: str) -> Iterator[str]:
 
 
 def find_follow_issues(context: IssueContext) -> Iterator[Issue]:
-    for follow in list_follows(context.state):
-        if follow.settings is not None:
-            yield from _find_issues(context, follow)
+    return (issue for each in list_follows(context.state) if each.settings for issue in _find_issues(context, each))
 
 
 def _find_issues(context: IssueContext, follow: Follow) -> Iterator[Issue]:
