@@ -160,6 +160,7 @@ def test_build_reaches_only_registries(cluster: BuildCluster) -> None:
         assert cluster.node.swarmctl("exec", "peer", "python3", "-c", CONNECT, denied, f"{build}:80").split() == [
             denied
         ]
+        assert run(cluster, "getent hosts peer"), "the firewall lets a build reach its DNS server"
         variables = run(cluster, "env")
         assert f"GOPROXY=http://{allowed}" in variables
         assert "hunter2" not in variables

@@ -28,8 +28,9 @@ PROCFILE_EXAMPLES: Final = {
         "web: bundle exec puma -e production -p $PORT",
     ),
     "composer.json": (
-        "# Commit composer.phar, from https://getcomposer.org/download.",
-        "# php -S is a development server. It ignores .htaccess, and serves every file in the directory after -t.",
+        "# Commit composer.phar, from https://getcomposer.org/download. Without dependencies, omit it and the build.",
+        "# Put index.php and the other public files in public/, or name their directory after -t.",
+        "# php -S is a development server. It ignores .htaccess, and serves every file in that directory.",
         "packages: php=8",
         "build: php composer.phar install --no-dev",
         "web: PHP_CLI_SERVER_WORKERS=4 php -d display_errors=0 -d log_errors=1 -S 0.0.0.0:$PORT -t public",

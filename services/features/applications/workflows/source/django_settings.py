@@ -89,7 +89,7 @@ async def fetch_django_needs(
                 outputs[line] = (await job.read(ProbeOutput)).output
 
     async with open_request(context, source, report) as opened:
-        process = await asyncio.to_thread(find_packages_process, build.folder, file.services)
+        process = await asyncio.to_thread(find_packages_process, build.folder, file.name, file.services)
         request = replace(opened, packages=()) if process and not build.packages else opened
         if request.is_set("DISABLE_COLLECTSTATIC") or await asyncio.to_thread(find_manage_script, request) is None:
             return declared
