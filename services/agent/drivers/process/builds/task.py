@@ -167,7 +167,7 @@ class BuildController(ProxiedController):
             own = os.statvfs(disk)
             if own.f_bavail * own.f_frsize < _FULL_BYTES:
                 limit = own.f_blocks * own.f_frsize - sum(each.stat().st_size for each in disk.glob(BALLAST))
-                return f"it reached its disk limit of {format_size(limit >> 20 << 20)}"
+                return f"it reached its disk limit of {format_size(limit >> 20 << 20)}, a share of the free space"
             if own.f_files and not own.f_favail:
                 return f"it reached its disk limit of {own.f_files} files"
         # Other tasks may have used the space that was free when the build started.
