@@ -178,6 +178,7 @@ def test_rolled_back_update_is_reported_until_next_update() -> None:
     assert (issue.kind, issue.severity) == ("update", "warn")
     assert issue.text.startswith("service web: the last update was rolled back because web.1")
     assert issue.task == fresh[0].id
+    assert f"`swarmctl logs {issue.task}`" in issue.remedy
     swarm.set_image("web", "good", config)
     swarm.advance_time(60)
     assert issues(swarm) == ()

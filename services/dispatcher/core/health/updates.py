@@ -70,10 +70,12 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
                     since=status.completed_at,
                     **suggest(
                         rotate,
-                        "fix the cause, then update the service again. To keep the version that runs, deploy its stack file "
-                        "again, or run ",
+                        "fix the cause, and deploy again. To keep the version that runs, deploy that again, or run ",
                         swarmctl("service update", service.name),
                         login,
+                        suggest(". For the failed task's output, run ", swarmctl("logs", reason.task_id))
+                        if reason.task_id in view.tasks and not login.text
+                        else NO_REMEDY,
                     ).fields,
                     failed_task=reason.task_id,
                 )
