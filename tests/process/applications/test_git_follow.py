@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import pytest
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.client import call_method
 from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, FollowStatus, ListFollowsRequest
+from swarmbus.features.applications.git.follow.workflow import list_firewall_hints
 from swarmbus.features.databases.records import Engine
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.operations.context import Workflow
@@ -24,7 +26,7 @@ from tests.support.fakes.pki import web_certificate
 from tests.support.nodes.build_cluster import BuildCluster, build_cluster, enter_host
 from tests.support.nodes.database_cluster import DatabaseCluster
 from tests.support.third_party.database_runtimes import download_runtime
-from tests.support.third_party.gitea import PASSWORD, USER, Gitea, run_gitea
+from tests.support.third_party.gitea import CERTIFICATE, PASSWORD, USER, Gitea, run_gitea
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1200)]
@@ -71,7 +73,8 @@ class Shop:
         return done.stdout + done.stderr
 
     def git(self, line: str) -> str:
-        command = f"git -c user.name={USER} -c user.email={USER}@example.org {line}"
+        git = f"env GIT_SSL_CAINFO={self.gitea.certificate} git"
+        command = f"{git} -c user.name={USER} -c user.email={USER}@example.org {line}"
         return self.cluster.run(command.split(), cwd=self.source).stdout.strip()
 
     def push(self, files: dict[str, str], flags: str = "") -> str:
@@ -114,7 +117,7 @@ class Shop:
 def shop(tmp_path: Path) -> Iterator[Shop]:
     download_runtime(Engine.POSTGRES, 18)
     with (
-        build_cluster(tmp_path) as nodes,
+        build_cluster(tmp_path, environment={"GIT_SSL_CAINFO": str(tmp_path / "gitea" / CERTIFICATE)}) as nodes,
         run_gitea(tmp_path / "gitea", nodes.hosts, 1, f"{nodes.address} {HOOKS}") as gitea,
         nodes.node.client() as admin,
     ):
@@ -136,7 +139,7 @@ def hand_over(shop: Shop, token: str) -> None:
         assert "follows main" in shop.run(follow, stdin=token)
         shop.expect(commit)
     assert pages.keys() == {"v1"}
-    probe = 'test -n "$HTTPS_PROXY" && grep -q CERTIFICATE "$GIT_SSL_CAINFO"'
+    probe = 'test -n "$HTTPS_PROXY" && ! grep -q PRIVATE "$GIT_SSL_CAINFO"'
     shop.cluster.swarmctl("exec", shop.list_follows()[0].service, "sh", "-c", probe)
     assert [each.id for each in servers] == [each.id for each in shop.admin.services.tasks("shop_db")]
     assert "has no branch 'mian'" in shop.run(f"git follow shop {shop.url} --branch mian", code=None)
@@ -210,3 +213,21 @@ def test_git_follow_deploys_private_repository(shop: Shop) -> None:
     assert token not in f"{shop.printed}{stored}{shop.nodes.node.lines}"
     shop.run("git unfollow shop")
     assert not shop.admin.users.list()
+
+
+def test_suggested_firewall_rule_admits_follower(shop: Shop) -> None:
+    def run(script: str) -> str:
+        return shop.cluster.run(("sh", "-ec", script)).stdout
+
+    for rule in ("-i lo -j ACCEPT", "-m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT"):
+        run(f"iptables -A INPUT {rule}")
+    run("iptables -A INPUT -p tcp --dport 4242; iptables -P INPUT DROP")  # The rule only counts packets.
+    commit, token = shop.push({"index.html": "manual"}), shop.gitea.create_token("read")
+    wait_until(lambda: any(list_firewall_hints(shop.admin.nodes.list())), "the node reports its firewall", 90)
+    (hint,) = list_firewall_hints(shop.admin.nodes.list())
+    with ThreadPoolExecutor() as pool:
+        following = pool.submit(shop.run, f"git follow shop {shop.url} --token-file -", stdin=token)
+        wait_until(lambda: "4242 -c 0 0" not in run("iptables -vS INPUT"), "the follower is blocked", 60)
+        run(hint.split("`")[1])
+        assert "follows main" in following.result()
+    shop.expect(commit)
