@@ -148,6 +148,18 @@ def test_go_module_builds_on_node(mac: Mac, tmp_path: Path) -> None:
     assert mac.read_site(output) == "from Go"
 
 
+def test_node_addon_compiles_on_node(mac: Mac, tmp_path: Path) -> None:
+    files = {
+        "package.json": json.dumps({"name": "addon", "scripts": {"start": "node server.js"}}),
+        "binding.gyp": json.dumps({"targets": [{"target_name": "addon", "sources": ["addon.cc"]}]}),
+        "addon.cc": "#include <node_api.h>\n"
+        'NAPI_MODULE_INIT() { napi_create_string_utf8(env, "from C++", 8, &exports); return exports; }',
+        "server.js": "require('http').createServer((_, out) => out.end(require('./build/Release/addon')))"
+        ".listen(process.env.PORT)",
+    }
+    assert mac.read_site(mac.deploy(write_files(tmp_path / "addon", files))) == "from C++"
+
+
 def test_nextjs_with_native_module_builds_on_node(mac: Mac, tmp_path: Path) -> None:
     package = {
         "scripts": {"build": "next build", "start": "next start"},

@@ -20,6 +20,7 @@ from swarmbus.features.applications.git.follow.workflow import list_firewall_hin
 from swarmbus.features.databases.records import Engine
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.operations.context import Workflow
+from tests.process.agent.test_build_limits import CONNECT
 from tests.process.alerts.test_alerts import hook
 from tests.process.permissions.test_app_sharing import visiting
 from tests.support.fakes.pki import web_certificate
@@ -125,7 +126,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
         shop.unfollow_all()
         shop.cluster.stop_tasks()
-        shop.run("db rm --force shop_db", code=None)
+        shop.run("db rm --force --confirm shop_db shop_db", code=None)
 
 
 def hand_over(shop: Shop, token: str) -> None:
@@ -143,6 +144,17 @@ def hand_over(shop: Shop, token: str) -> None:
     shop.cluster.swarmctl("exec", shop.list_follows()[0].service, "sh", "-c", probe)
     assert [each.id for each in servers] == [each.id for each in shop.admin.services.tasks("shop_db")]
     assert "has no branch 'mian'" in shop.run(f"git follow shop {shop.url} --branch mian", code=None)
+
+
+def check_build_cannot_reach_database(shop: Shop) -> None:
+    script = "import os, socket; print(socket.gethostbyname(os.environ['PGHOST']), os.environ['PGPORT'])"
+    address, port = shop.cluster.swarmctl("exec", "shop_web", "python3", "-c", script).stdout.split()
+    reachable = shop.gitea.url.removeprefix("https://")
+    targets = " ".join(f"{each}:{port}" for each in (address, shop.nodes.address, "127.0.0.1"))
+    (shop.source / "connect.py").write_text(CONNECT)
+    (shop.source / "Procfile").write_text(f'build: echo "reached [$(python3 connect.py {targets} {reachable})]"; false')
+    assert f"reached [{reachable}]" in shop.run("deploy --dry-run --build cluster", code=1)
+    shop.git("clean --force")
 
 
 def push_quickly(shop: Shop) -> None:
@@ -202,6 +214,7 @@ def follow_new_application(shop: Shop, token: str) -> None:
 def test_git_follow_deploys_private_repository(shop: Shop) -> None:
     token = shop.gitea.create_token("first")
     hand_over(shop, token)
+    check_build_cannot_reach_database(shop)
     follow_new_application(shop, token)
     push_quickly(shop)
     add_webhook_and_roll_back(shop)
