@@ -225,10 +225,10 @@ def test_blueprint_keeps_generated_secret_when_failed_first_deployment_is_repeat
     """
     directory = write_files(tmp_path / "blueprint", {"render.yaml": blueprint.replace("STATUS", "1"), "api/a": ""})
     deploy(node, directory, code=1)
-    (key,) = set(re.findall(r"key ([0-9a-f]{64})", node.swarmctl("logs", "blueprint_release")))
+    (key,) = set(re.findall(r"key ([\w+/]{43}=)", node.swarmctl("logs", "blueprint_release")))
     fixed = blueprint.replace("STATUS", "0").replace("true}", "true}, {key: ADDED, generateValue: true}")
     output = deploy(node, write_files(directory, {"render.yaml": fixed}))
     assert fetch_start_page(node, output).strip() == "built"
     assert {f"KEY={key}", "ADDED="} <= set(
-        re.findall(r"KEY=\w+|ADDED=", node.swarmctl("service", "inspect", "blueprint_web"))
+        re.findall(r"KEY=[\w+/=]+|ADDED=", node.swarmctl("service", "inspect", "blueprint_web"))
     )
