@@ -202,7 +202,7 @@ def test_editor_starts_from_running_image_and_list_rolls_back(site: Site, browse
 def test_failed_release_is_rolled_back_from_its_issue(site: Site, browser: Browser, tmp_path: Path) -> None:
     working = FILE.replace("failure_action: rollback", "failure_action: pause")
     site.deploy(tmp_path, "down", working)
-    (tmp_path / "broken.yaml").write_text(working.replace("exec sleep 1000", "exit 3"))
+    (tmp_path / "broken.yaml").write_text(working.replace("exec sleep 1000", "exit 3").replace("20ms", "10m"))
     site.node.swarmctl("stack", "deploy", "--detach", f"--compose-file={tmp_path / 'broken.yaml'}", "down")
     wait_until(
         lambda: json.loads(site.get("admin", "/ui/releases/down")[1])[0]["state"] == "failed", "the release fails"
