@@ -15,6 +15,7 @@ from swarmbus.web.core.issues import format_issues
     ("remedy", "stack"),
     [
         (swarmctl("stack rollback", "shop", backticks=False), "shop"),
+        (swarmctl("stack rollback --to", "2", "shop"), "shop"),
         (suggest("run `swarmctl stack rollback shop`"), "shop"),
         (suggest("run `swarmctl stack rollback other`"), ""),
         (suggest("the service suggests: `swarmctl stack rollback shop`"), ""),
