@@ -14,7 +14,6 @@ from swarmbus.cli.framework.command_registry import CommandExtension, Run
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.subcommands.service import show_service_logs
 from swarmbus.features.applications.cli.app_argument import add_app_argument, extract_apps
-from swarmbus.features.applications.cli.build_logs import show_build_log
 from swarmbus.kit.errors import DeadlineExceeded, Unavailable
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -29,7 +28,9 @@ def _add_arguments(parser: CommandParser) -> None:
 
 async def _select_processes(context: Context, flags: argparse.Namespace) -> Run | None:
     if flags.build or flags.release is not None:
-        return show_build_log
+        from swarmbus.features.applications.cli import build_logs  # noqa: PLC0415 - only these flags need it
+
+        return build_logs.show_build_log
     apps = await extract_apps(context, flags, has_default=not flags.node)
     flags.refs += (each.id for processes in apps.values() for each in processes)
     return partial(_follow_apps, apps.keys()) if apps and flags.follow else None
