@@ -8,7 +8,7 @@ from typing import Final
 from swarmbus.kit.model.objects import EngineDescription, Node
 from swarmbus.kit.model.typed_data import legacy_forms
 from swarmbus.kit.model.typed_data.keys import REPORT_PREFIX, ReportKey, declare_report
-from swarmbus.kit.model.typed_data.report_types import Downtime, NodeCapability
+from swarmbus.kit.model.typed_data.report_types import Downtime, NodeCapability, TunnelReport
 
 CAPABILITIES: Final = ReportKey(legacy_forms.CAPABILITIES)
 HAS_FULL_DISK: Final = ReportKey(legacy_forms.HAS_FULL_DISK)
@@ -17,6 +17,7 @@ HOST_SUBNETS: Final = ReportKey(legacy_forms.HOST_SUBNETS)
 """The subnets in use on the host. The agent adds those of its routes to those of its engine's networks."""
 HOST_VOLUMES: Final = ReportKey(legacy_forms.HOST_VOLUMES)
 LAST_DOWNTIME: Final = declare_report("downtime", Downtime, Downtime())
+TUNNEL: Final = declare_report("tunnel", TunnelReport, TunnelReport())
 
 _PREFIXES: Final = (REPORT_PREFIX, *legacy_forms.REPORT_PREFIXES)
 

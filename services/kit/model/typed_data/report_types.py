@@ -54,6 +54,23 @@ class NodeCapability(StrEnum):
     """The node supports ``LogOptions.requests``."""
     BUILDS = "Task/builds"
     """The node can run build tasks, with all of their limits."""
+    SITES = "Gateway/sites"
+    """The node's release can carry the routing mesh in the tunnel. The host also needs ``OVERLAY``."""
+
+
+class TunnelReport(Value, frozen=True, kw_only=True):
+    """The state of a node's tunnel, which is reported only while the cluster has a site. The keys are node IDs."""
+
+    port: int = 0
+    """The tunnel's UDP port, or 0 if the tunnel isn't running."""
+    has_address_conflict: bool = False
+    """Whether another node has the address of this node's overlay namespace, or a network overlaps its range."""
+    unreachable: tuple[str, ...] = ()
+    """From a node in a site: the nodes that haven't responded through the tunnel for about 15 seconds."""
+    last_handshake_at: Annotated[int, Meta(ge=0, le=1 << 36)] = 0
+    """From a node in a site: the time of its last handshake with the relay, or 0 if there was none."""
+    endpoints: dict[str, str] = {}
+    """From the relay: the public ``host:port`` of each node in a site."""
 
 
 class HostVolumeReport(Value, frozen=True, kw_only=True):
