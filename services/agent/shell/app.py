@@ -59,6 +59,7 @@ from swarmbus.kit.model.typed_data.node_reports import (
     HOST_SUBNETS,
     HOST_VOLUMES,
     LAST_DOWNTIME,
+    TUNNEL,
 )
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.host.local_address import own_address
@@ -231,6 +232,7 @@ class AgentApp(DeferredReadinessMixin):
             describe=self.describe_node,
             access_log=self._settings.state_dir / ACCESS_LOG,
             on_node=self._foreign_writers.update_node,
+            on_sites=self._overlay.set_has_sites,
             storage=self._storage,
             usage=self._usage,
             metrics=self._metrics,
@@ -261,6 +263,7 @@ class AgentApp(DeferredReadinessMixin):
         )
         description = HAS_FULL_DISK.add(description, bool(self._disks.full_paths))
         description = LAST_DOWNTIME.add(description, self._downtime.last)
+        description = TUNNEL.add(description, self._overlay.tunnel_report)
         description = HOST_FIREWALL.add(description, self._host_firewall.report)
         description = HOST_SUBNETS.add(description, build_subnet_report(host_facts.routes))
         return HOST_VOLUMES.add(description, build_host_volume_report(host_volumes, mounted))
@@ -293,6 +296,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("local volumes", self._local_volumes.run()),
             self._owner.spawn("host volumes", self._watch_host_volumes()),
             self._owner.spawn("overlay", self._overlay.run()),
+            self._owner.spawn("tunnel", self._overlay.run_tunnel(self._session.check_description)),
             self._owner.spawn("describe", self._poll_host_changes()),
             self._owner.spawn("disks", self._disks.run()),
             self._owner.spawn("storage", self._storage.run()),

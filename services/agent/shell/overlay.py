@@ -1,4 +1,4 @@
-"""The agent's client for the ``overlay`` networking process, which starts when a task first needs an overlay network.
+"""The agent's client for the ``overlay`` networking process, which starts when a task or a site first needs it.
 
 The overlay process doesn't store its task list on disk. On each new connection, the client therefore sends a join
 request for every task that is on an overlay network. After that, it sends only changes.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
@@ -18,13 +19,16 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, SharedConnection, make_local_dialer
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages import overlay
+from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import JoinNetworks, JoinNetworksReply, LeaveNetworks
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.typed_data.report_types import TunnelReport
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 RETRY_S = 1.0
+REPORT_INTERVAL_S = 3.0
 START_TIMEOUT_S = 30.0
 """How long the overlay process may take to start before the delay is reported in a waiting task's status."""
 
@@ -49,6 +53,27 @@ class OverlayClient:
         self._connection: Connection | None = None
         self._changed = asyncio.Event()
         self._log = Log("overlay")
+        self._has_sites = asyncio.Event()
+        self.tunnel_report = TunnelReport()
+
+    def set_has_sites(self, has_sites: bool) -> None:
+        (self._has_sites.set if has_sites else self._has_sites.clear)()
+
+    async def run_tunnel(self, on_report: Callable[[], None]) -> None:
+        """Keep the process running while the cluster has a site, and call ``on_report`` when its report changes."""
+        while True:
+            report = TunnelReport()
+            if self._has_sites.is_set() and not missing_overlay_requirement():
+                with suppress(SwarmError):
+                    await self._start()
+                    report = (await (await self._shared.get_connection()).call(overlay.STATUS, Empty())).report
+            if report != self.tunnel_report:
+                self.tunnel_report = report
+                on_report()
+            if report.port or self._has_sites.is_set():
+                await asyncio.sleep(REPORT_INTERVAL_S)
+            else:
+                await self._has_sites.wait()
 
     def notify_tasks_changed(self) -> None:
         """Signal that tasks were added or removed."""

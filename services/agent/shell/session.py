@@ -61,6 +61,8 @@ from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.states import IssuanceState
 from swarmbus.kit.model.status.legacy_text import has_error_reason
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, has_duplicate_identity
+from swarmbus.kit.model.validation.validate_ingress import is_ip_address
+from swarmbus.kit.runtime.host.local_address import own_address
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -90,6 +92,12 @@ def get_heartbeat_timeout_s(link: ManagerLink) -> float:
     return HEARTBEAT_TIMEOUT_S + link.pause_s / 3
 
 
+def _find_source_address(link: ManagerLink, manager: str) -> str:
+    """Return this host's address on its route to a manager. A name isn't resolved, because that would block."""
+    hosts = (each.addr.rpartition(":")[0].strip("[]") for each in link.managers if each.node_id in {manager, ""})
+    return next(map(own_address, filter(is_ip_address, hosts)), "")
+
+
 class DispatcherSession:
     """The node's session, which is reopened whenever it is lost."""
 
@@ -105,6 +113,7 @@ class DispatcherSession:
         credentials: Credentials,
         describe: Callable[[], NodeDescription],
         on_node: Callable[[Node], None],
+        on_sites: Callable[[bool], None],
         storage: StorageReporter,
         usage: TaskUsageMonitor,
         metrics: MetricCommandRunner,
@@ -124,6 +133,7 @@ class DispatcherSession:
         self._credentials = credentials
         self._describe = describe
         self._on_node = on_node
+        self._on_sites = on_sites
         self._storage = storage
         self._host_usage = HostUsageMeter()
         self._usage = usage
@@ -351,6 +361,7 @@ class _SessionAttempt:
             description_number=next(session._description_numbers),
             session_id=session_id,
             addr=session._addr,
+            source_addr=_find_source_address(session._link, connection.peer.node_id),
             answers_about_images=True,
             uses_stored_logins=True,
             measures_storage=True,
@@ -396,6 +407,7 @@ class _SessionAttempt:
         self, message: messages.SessionMessage, logs: TaskLogPublisher, execs: ExecRelay, images: ImageDigestResolver
     ) -> None:
         node = self._session._runtime.node
+        self._session._on_sites(message.has_sites)
         if message.managers:
             self._session._link.set_managers(message.managers)
             await node.report_managers(message.managers)

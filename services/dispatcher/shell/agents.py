@@ -44,6 +44,8 @@ from swarmbus.kit.messages.session import (
     VolumePin,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId
+from swarmbus.kit.model.networking.ip_addresses import unmap_address
+from swarmbus.kit.model.networking.sites import SiteIndex
 from swarmbus.kit.model.objects import ManagerPeer, Node, NodeDescription, Secret, Service, Task
 from swarmbus.kit.model.security.stored_logins import get_login_scope
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -83,14 +85,19 @@ class _SessionStream:
         self._node: Node | None = None
         self._managers: tuple[ManagerPeer, ...] = ()
         self._roots = b""
+        self._has_sites = False
 
-    def next_message(self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes) -> SessionMessage | None:
+    def next_message(
+        self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes, *, has_sites: bool
+    ) -> SessionMessage | None:
         """Return the changes since the last message, or None if there are none."""
         known = self._node
         node_changed = known is None or _agent_visible_fields(known) != _agent_visible_fields(node)
         managers_changed = bool(managers) and managers != self._managers
         pending_requests, self.pending_requests = self.pending_requests, []
-        if not (node_changed or managers_changed or roots != self._roots or pending_requests):
+        if not (
+            node_changed or managers_changed or (roots, has_sites) != (self._roots, self._has_sites) or pending_requests
+        ):
             return None
         message = SessionMessage(
             session_id=self.session,
@@ -103,8 +110,9 @@ class _SessionStream:
             storage_questions=tuple(each for each in pending_requests if isinstance(each, StorageQuestion)),
             doomed_volumes=tuple(each for each in pending_requests if isinstance(each, HeldVolume)),
             volume_pins=tuple(each for each in pending_requests if isinstance(each, VolumePin)),
+            has_sites=has_sites,
         )
-        self._node, self._roots = node, roots
+        self._node, self._roots, self._has_sites = node, roots, has_sites
         self._managers = managers or self._managers
         return message
 
@@ -120,6 +128,9 @@ class AgentStreamCallbacks(Protocol):
 
     def on_node_disconnected(self, node: NodeId) -> None:
         """Handle a node's session closing."""
+
+    def record_observed_address(self, node: NodeId, address: str) -> None:
+        """Record the address to which NAT translated a node's connection, or an empty string."""
 
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
         """Record how many seconds a node's clock is ahead of the leader's."""
@@ -164,6 +175,7 @@ class AgentStreams:
         """The CPU and memory usage that each connected node last reported."""
         self._sessions: dict[NodeId, _SessionStream] = {}
         self._registered = ChangeNotifier()
+        self._site_index = SiteIndex(state.nodes.values())
         self.turns = TurnQueue()
         self._builders: dict[NodeId, dict[StreamSignal, AssignmentsBuilder]] = {}
 
@@ -192,13 +204,16 @@ class AgentStreams:
         self._registered.notify_all()
         try:
             await self._store_description(node, request.description, await _get_node_address(request, context))
+            seen = unmap_address(_parse_caller_host(context.caller.addr))
+            self._watcher.record_observed_address(node, "" if seen == request.source_addr else seen)
             stream.pending_requests += self._watcher.on_node_connected(node)
             while True:
                 stream.wake_up.raise_if_failed()
                 known = self._state.nodes.get(node)
                 if known is None:
                     raise NotFound(f"node {node} was removed from the cluster")
-                message = stream.next_message(known, self._list_manager_peers(), self._get_root_ca_certificates())
+                managers, roots = self._list_manager_peers(), self._get_root_ca_certificates()
+                message = stream.next_message(known, managers, roots, has_sites=bool(self._site_index.sites))
                 if message is not None:
                     yield message
                 await stream.wake_up.wait()
@@ -302,8 +317,8 @@ class AgentStreams:
                 self._on_secret_change(event)
             elif event.table is Table.RESOURCE:
                 self._on_record_change(event)
-            elif event.table is Table.NODE and (stream := self._sessions.get(NodeId(event.object.id))) is not None:
-                stream.wake_up.notify()
+            elif isinstance(event.object, Node):
+                self._on_node_change(event.object, is_removed=event.new is None)
             elif event.table is Table.CLUSTER:
                 if is_pinning_setting_changed(event.old, event.new):
                     self._resend_pinned_volumes(self._state.tasks.values())
@@ -359,6 +374,12 @@ class AgentStreams:
     def _is_node_ready_or_unknown(self, node: NodeId) -> bool:
         known = self._state.nodes.get(node)
         return known is not None and known.status.state in {NodeState.READY, NodeState.UNKNOWN}
+
+    def _on_node_change(self, node: Node, *, is_removed: bool) -> None:
+        if self._site_index.apply(node, is_removed=is_removed):
+            self.notify()
+        elif node.id in self._sessions:
+            self._sessions[node.id].wake_up.notify()
 
     def _on_task_change(self, event: ObjectChangeEvent) -> None:
         nodes = {obj.node_id for obj in (event.old, event.new) if isinstance(obj, Task) and obj.node_id is not None}

@@ -33,6 +33,7 @@ from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.rejected_writes import blame_largest_write
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.routing.sites import SiteLoop
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
 from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop, adds_backend
@@ -46,6 +47,7 @@ from swarmbus.dispatcher.shell.log_streams import LogStreams
 from swarmbus.dispatcher.shell.node_storage import NodeStorageBroker
 from swarmbus.dispatcher.shell.raft_members import RaftMemberRemover
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
+from swarmbus.dispatcher.shell.site_detection import SiteDetector
 from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.reconnect import make_local_dialer
@@ -114,9 +116,10 @@ class LeaderTerm:
         node_id = runtime.node.facts.node_id
         self.statuses = TaskStatusLoop(node_id)
         self.presence = NodeStatusLoop()
-        self.roles = NodeRoleLoop()
+        self.roles, sites = NodeRoleLoop(), SiteLoop()
+        self._site_detector = SiteDetector(state, sites, self._tasks, partial(self._enqueue_keys, sites))
         loops = create_control_loops(
-            lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles)
+            lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles, sites)
         )
         self.planning = ControlLoopRunner(state, loops)
         self.intake = ReportIntake(state, self.planning, history)
@@ -228,6 +231,7 @@ class LeaderTerm:
                 self._notify_write_waiters(self._task_waiters, self.statuses.on_task_stored(event))
             elif event.table is Table.NODE:
                 self.members.on_membership_change()
+                self._site_detector.refresh(NodeId(event.object.id))
                 self._notify_write_waiters(self._node_waiters, self.presence.on_node_stored(event))
                 if event.new is None:
                     self.sessions.remove(NodeId(event.object.id))
@@ -322,9 +326,10 @@ class LeaderTerm:
         if request.reports_traffic:
             recorder.on_gateway_connected(node)
         try:
-            async with aclosing(self.routing.watch_routes(context, request)) as tables:
-                async for table in tables:
-                    yield table
+            with self._site_detector.track_gateway(node, request.mesh_port):
+                async with aclosing(self.routing.watch_routes(context, request)) as tables:
+                    async for table in tables:
+                        yield table
         finally:
             if request.reports_traffic:
                 recorder.on_gateway_disconnected(node)
@@ -356,6 +361,9 @@ class LeaderTerm:
     def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
         pins = list_pins_for_node(self.state, self.planning.loop(VolumePinningLoop), node)
         return (*self.logs.on_node_connected(node), *pins)
+
+    def record_observed_address(self, node: NodeId, address: str) -> None:
+        self._site_detector.record_observed_address(node, address)
 
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
         self.planning.loop(StackExpiryLoop).record_node_clock_offset(node, ahead_s)

@@ -40,6 +40,7 @@ from swarmbus.gateway.shell.port_problems import PortProblemTracker
 from swarmbus.gateway.shell.shared_ports import ShareablePortCache
 from swarmbus.gateway.shell.traffic_reports import TrafficCollector
 from swarmbus.gateway.shell.transparent_proxy import TransparentProxyRules
+from swarmbus.gateway.shell.tunnel_listener import TunnelListener
 from swarmbus.gateway.shell.worker_link import SILENT_S, WorkerLink
 from swarmbus.kit.messages.logs import ACCESS_LOG
 from swarmbus.kit.messages.routes import Route
@@ -99,7 +100,7 @@ class DataPlaneWorkerPool:
         """
         self._clock, self._node_id = clock, node_id
         self._host = host = resolve_host(host)
-        self._shared = ShareablePortCache(cluster_id)
+        self._shared, self._tunnel = ShareablePortCache(cluster_id), TunnelListener(node_id)
         self._reserved_ports, self._task_ports = reserved_ports, frozenset[str]()
         self._identity: messages.MeshIdentity | None = None
         self.mesh_port = mesh_port
@@ -189,6 +190,8 @@ class DataPlaneWorkerPool:
         self._epoch = change.epoch
         self._serial += 1
         self._task_ports = get_local_task_ports(self._routes.values(), self._node_id)
+        if not self._tunnel.address and self._tunnel.learn_address(change.routes):
+            self._owner.spawn("tunnel", self._watch_overlay_namespace())
         self._close_unrouted_ports()
         table = messages.RouteTableUpdate(
             self._serial,
@@ -354,7 +357,7 @@ class DataPlaneWorkerPool:
         wanted = {
             address.name(route.port_key) for route in self._routes.values() for address in self._bind_addresses(route)
         }
-        wanted.add(self._mesh_listener_name)
+        wanted |= {self._mesh_listener_name, self._tunnel.read_name()}
         for name, number in [key for key in self._listeners if key[0] not in wanted]:
             self._links[number].send(messages.StopListeningCommand(name))
             self._sent_listeners[number].discard(name)
@@ -364,6 +367,7 @@ class DataPlaneWorkerPool:
         """Open the ports in the route table that aren't open yet. The workers must already have their routes."""
         assert self._routes is not None, "there is a table"
         self._shared.invalidate()
+        self._open_tunnel_listeners()
         failures: dict[str, str] = {}
         for route in self._routes.values():
             failure = self._open_port_listeners(route)
@@ -420,7 +424,7 @@ class DataPlaneWorkerPool:
             return reason
         for address in self._bind_addresses(route):
             name = address.name(route.port_key)
-            for number, link in enumerate(self._links):
+            for number in range(len(self._links)):
                 if (name, number) not in self._listeners:
                     if len(self._listeners) >= self.listeners_max:
                         return TOO_MANY_PORTS
@@ -430,10 +434,13 @@ class DataPlaneWorkerPool:
                         if address.is_optional and error.errno in ADDRESS_UNAVAILABLE_ERRORS:
                             break
                         return TAKEN if error.errno == errno.EADDRINUSE else error.strerror or str(error)
-                if name not in self._sent_listeners[number]:
-                    self._sent_listeners[number].add(name)
-                    link.send(messages.ListenCommand(name), self._listeners[name, number])
+                self._send_listener(name, number)
         return ""
+
+    def _send_listener(self, name: str, number: int) -> None:
+        if name not in self._sent_listeners[number]:
+            self._sent_listeners[number].add(name)
+            self._links[number].send(messages.ListenCommand(name), self._listeners[name, number])
 
     def _create_listener(self, route: Route, address: BindAddress) -> socket.socket:
         """Create a listener whose port is shared only with other workers and with other nodes of this cluster.
@@ -465,7 +472,7 @@ class DataPlaneWorkerPool:
     def _open_mesh_listeners(self) -> None:
         """Open each worker's listener for connections from other gateways. All of them use the same port."""
         self._has_mesh = True
-        for number, link in enumerate(self._links):
+        for number in range(len(self._links)):
             name = self._mesh_listener_name
             if (name, number) not in self._listeners:
                 try:
@@ -474,9 +481,23 @@ class DataPlaneWorkerPool:
                     self._log.error("failed to open the routing mesh port", port=self.mesh_port, cause=str(error))
                     return
             self.mesh_port = self._listeners[name, number].getsockname()[1]
-            if name not in self._sent_listeners[number]:
-                self._sent_listeners[number].add(name)
-                link.send(messages.ListenCommand(name), self._listeners[name, number])
+            self._send_listener(name, number)
+
+    def _open_tunnel_listeners(self) -> None:
+        name = self._tunnel.read_name()
+        with contextlib.suppress(OSError):
+            for number in range(len(self._links)) if name else ():
+                if (name, number) not in self._listeners:
+                    self._listeners[name, number] = self._tunnel.create_socket()
+                self._send_listener(name, number)
+
+    async def _watch_overlay_namespace(self) -> None:
+        """Listen in the current namespace. A listener would keep a removed one alive, along with its UDP port."""
+        while True:
+            await asyncio.sleep(BIND_RETRY_S)
+            if (self._tunnel.read_name(), len(self._links) - 1) not in self._listeners:
+                self._close_unrouted_ports()
+                self._open_tunnel_listeners()
 
     def _create_mesh_listener(self) -> socket.socket:
         """Create a worker's listener for other gateways, on the same port as the other workers.

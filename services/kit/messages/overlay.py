@@ -17,6 +17,7 @@ from swarmbus.kit.model.networking.network_rules import ROUTER
 from swarmbus.kit.model.networking.subnets import format_ip_address
 from swarmbus.kit.model.objects import Network, NetworkAddresses
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.typed_data.report_types import TunnelReport
 from swarmbus.kit.model.value import Value
 
 NAMESPACE_ADDRESS_RANGE = "240.0.0.0/5"
@@ -100,10 +101,15 @@ class OverlayNode(Value, frozen=True, kw_only=True):
     """The address of the node's overlay network namespace, in ``NAMESPACE_ADDRESS_RANGE``.
 
     The node's gateway connects to remote tasks from this address, and other gateways reach the node's tasks at it.
-    Empty if the tunnel runs in user space, because relaying through the node's gateway is then faster.
+    In a cluster without sites, it is empty if the tunnel runs in user space, because the routing mesh is then faster.
     """
     is_namespace_unencrypted: bool = field(default=False, name="is_room_plain")
     """Whether the traffic between gateways and this node's tasks may be unencrypted when task traffic is unencrypted."""
+    is_mesh_only: bool = False
+    """Whether ``room`` carries only the routing mesh to and from sites, and has no forwarded ports."""
+    site: str = ""
+    """The site of a node behind NAT. Only the nodes of that site can use ``addr``."""
+    is_relay: bool = False
 
 
 class OverlayTask(Value, frozen=True, kw_only=True):
@@ -297,6 +303,7 @@ class OverlayStatus(Value, frozen=True, kw_only=True):
     peers: tuple[OverlayPeer, ...] = ()
     underlay_mtu: int = 0
     """The MTU of the host's devices that connect to other nodes. The host fragments larger packets of the tunnel."""
+    report: TunnelReport = TunnelReport()
 
 
 JOIN = Call(name="overlay.join", request=JoinNetworks, reply=JoinNetworksReply, owner=Owner.OVERLAY, idempotent=True)

@@ -43,6 +43,8 @@ class SessionRequest(Value, frozen=True, kw_only=True):
     """The ``UpdateDescription.number`` of ``description``."""
     measures_storage: bool = False
     """Whether the agent supports ``SessionMessage.storage_questions``."""
+    source_addr: str = ""
+    """The connection's source address before any NAT, if the agent knows it."""
 
 
 class UpdateDescription(Value, frozen=True, kw_only=True):
@@ -94,6 +96,8 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     """Local volumes to delete with their data, unless a task uses them. The node reports when they are deleted."""
     volume_pins: tuple[VolumePin, ...] = ()
     storage_questions: tuple[StorageQuestion, ...] = ()
+    has_sites: bool = False
+    """Whether a worker is behind NAT, so that this node must run its tunnel. Every message has the current value."""
 
 
 class Heartbeat(Value, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ exists in both states unreachable.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from msgspec import Struct, field
@@ -24,6 +24,10 @@ from swarmbus.overlay.core.forwarded_ports import ForwardedPort, compute_forward
 
 TUNNEL = "tunnel"
 """The overlay namespace's device for encrypted traffic to other nodes."""
+SITE_TUNNEL = f"{TUNNEL} site"
+"""The route target for traffic into or out of a site. It has the smallest MTU, because a home's uplink is unknown."""
+LEARNED = ("", 0)
+"""The endpoint of a peer behind NAT. WireGuard learns the real one from the peer's packets, and it must not be set."""
 PLAIN = "plain"
 """The device for unencrypted traffic to other nodes."""
 
@@ -80,6 +84,9 @@ class KernelState(Struct, frozen=True, kw_only=True):
     """The overlay namespace's own IP address, which gateways connect to. Empty if gateways use another route."""
     forwarded_ports: Mapping[int, ForwardedPort] = field(default_factory=dict)
     """Maps a port of the overlay namespace to the local task that it is forwarded to."""
+    is_behind_nat: bool = False
+    relayed: Mapping[str, NodeId] = field(default_factory=dict)
+    """Maps each address that is reached through the relay to its node."""
 
     @property
     def has_tasks(self) -> bool:
@@ -135,7 +142,7 @@ def diff_kernel_states(held: KernelState, wanted: KernelState) -> KernelStateDif
     return KernelStateDiff(
         new_networks=tuple(_find_new_or_changed_items(held.networks, wanted.networks).values()),
         opens=wanted.is_open and not held.is_open,
-        ends=_find_new_or_changed_items(held.ends, wanted.ends),
+        ends=_find_new_or_changed_items(held.ends if held.is_behind_nat == wanted.is_behind_nat else {}, wanted.ends),
         allowed=_find_new_or_changed_items(held.allowed, wanted.allowed),
         routes=_find_new_or_changed_items(held.routes, wanted.routes),
         balanced=_find_new_or_changed_items(held.balanced, wanted.balanced),
@@ -159,7 +166,10 @@ def _find_rerouted_addresses(held: KernelState, wanted: KernelState) -> Iterable
         return TUNNEL if is_remote_route(device) else device, state.allowed.get(address)
 
     for address in held.routes:
-        if get_route_destination(held, address) != get_route_destination(wanted, address):
+        if address in held.relayed and address in wanted.relayed:  # Connections survive a change of the relay.
+            if held.relayed[address] != wanted.relayed[address]:
+                yield address
+        elif get_route_destination(held, address) != get_route_destination(wanted, address):
             yield address
     for virtual, tasks in wanted.balanced.items():
         if tasks and not held.balanced.get(virtual):
@@ -197,12 +207,19 @@ def wanted(
     ends |= _find_unregistered_peers(
         held, ends, [each for each in (*remote, *namespace_addresses.items()) if each[0] not in {node_id, *ends}]
     )
-    plain = _unencrypted_routes_by_node(node_id, nodes)
+    own = next((node for node in nodes if node.id == node_id), OverlayNode(id=node_id, public_key=b"", addr="", port=0))
+    relayed = {node.id for node in nodes if own.site and node.site not in {"", own.site}}
+    ends = _select_site_peers(own, nodes, ends)
+    tunnels = {node.id: SITE_TUNNEL for node in nodes if node.site != own.site}
+    plain = _unencrypted_routes_by_node(node_id, nodes) | tunnels
+    # Between reachable nodes, namespace addresses serve only forwarded ports.
+    unused = {node.id for node in nodes if (own.is_mesh_only or node.is_mesh_only) and not (own.site or node.site)}
     unencrypted_namespaces = {node.id for node in nodes if node.is_namespace_unencrypted}
     targets = [(node, address, plain.get(node, TUNNEL)) for node, address in remote]
     targets += [
-        (node, address, plain.get(node, TUNNEL) if node in unencrypted_namespaces else TUNNEL)
+        (node, address, (plain if node in unencrypted_namespaces else tunnels).get(node, TUNNEL))
         for node, address in namespace_addresses.items()
+        if node not in unused
     ]
     routes = {address: target for node, address, target in targets if node in ends}
     allowed = {address: ends[node][0] for node, address, _ in targets if node in ends}
@@ -224,9 +241,23 @@ def wanted(
         is_open=any(not each.encrypted for each in networks.values()),
         namespace_address=namespace_addresses.get(node_id, ""),
         forwarded_ports=compute_forwarded_ports([task for task in tasks.values() if task.node_id == node_id], networks)
-        if node_id in namespace_addresses
+        if node_id in namespace_addresses and not own.is_mesh_only
         else {},
+        is_behind_nat=bool(own.site),
+        relayed={address: node for node, address, _ in targets if node in relayed and address in allowed},
     )
+
+
+def _select_site_peers(
+    own: OverlayNode, nodes: Sequence[OverlayNode], ends: dict[NodeId, _Peer]
+) -> dict[NodeId, _Peer]:
+    """Return the peer for each node. A reachable node waits for a site's packets, and other sites use the relay."""
+    hidden = {node.id for node in nodes if node.site not in {"", own.site}}
+    if not own.site:
+        return {node: (key, LEARNED if node in hidden else endpoint) for node, (key, endpoint) in ends.items()}
+    direct = {node: peer for node, peer in ends.items() if node not in hidden}
+    relay = next((direct.get(node.id) for node in nodes if node.is_relay), None)
+    return direct if relay is None else direct | dict.fromkeys(sorted(hidden), relay)
 
 
 def _iter_task_node_addresses(

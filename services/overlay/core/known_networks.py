@@ -91,6 +91,10 @@ class KnownNetworks:
         return self.epoch >= 0 and task in self._tasks
 
     @property
+    def nodes(self) -> Mapping[NodeId, OverlayNode]:
+        return self._nodes
+
+    @property
     def networks(self) -> dict[NetworkId, OverlayNetwork]:
         found = {each.network.id: each.network for request in self.joined.values() for each in request.networks}
         return {**found, **self._networks}
@@ -199,4 +203,6 @@ def merge_without_removals(
         holders={**held.holders, **{key: address for key, address in desired.holders.items() if address}},
         namespace_address=desired.namespace_address or held.namespace_address,
         forwarded_ports={**held.forwarded_ports, **desired.forwarded_ports},
+        is_behind_nat=desired.is_behind_nat,
+        relayed=desired.relayed,
     )

@@ -62,7 +62,7 @@ _GATEWAY_RULES: Mapping[str, tuple[str, ...]] = {
     "believed": ("ip saddr @rooms fib saddr . iif oif missing drop",),
     # Forward gateway connections to tasks by destination port. A connection to any other port is rejected immediately,
     # because nothing listens on the namespace's own address.
-    "choose": ("ip saddr @rooms ip daddr @rooms dnat to tcp dport map @entrances",),
+    "choose": ("ip saddr @rooms ip daddr @rooms fib daddr type local dnat to tcp dport map @entrances",),
     "hairpin": ("ip saddr @rooms ip daddr != @rooms snat to ip daddr map @routers",),
     "between": ("ip saddr @rooms ct status dnat accept", "ip saddr @rooms drop", "ip daddr @rooms drop"),
 }
@@ -79,6 +79,8 @@ def _build_namespace_table(family: str, kind: str, peer_devices: tuple[str, str]
     table = f"{family} {TABLE}"
     segment_bytes = max(_SEGMENT_BYTES_MIN, tcp_packet_bytes - _TCP_HEADERS_BYTES[family])
     for_gateways = _GATEWAY_RULES if family == "ip" else dict.fromkeys(_GATEWAY_RULES, ())
+    # Forward the routing mesh between sites. The receiver's tunnel accepts these packets only from the relay.
+    relaying = (f'iifname "{peer_devices[0]}" oifname "{peer_devices[0]}" ip saddr @rooms ip daddr @rooms accept',)
     chains = {
         # Accept an overlay source address only from the device that routes to it.
         "honest": (
@@ -111,6 +113,7 @@ def _build_namespace_table(family: str, kind: str, peer_devices: tuple[str, str]
         "between": (
             "type filter hook forward priority filter; policy drop;",
             "ct state established,related accept",
+            *(relaying if family == "ip" else ()),
             *for_gateways["between"],
             f"{family} saddr . {family} daddr @within accept",
             "iifname . oifname @turns accept",

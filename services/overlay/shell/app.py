@@ -36,9 +36,10 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.wire.chunking import join_stream_parts
 from swarmbus.overlay.config import OverlaySettings
-from swarmbus.overlay.core.kernel_state import KernelState, diff_kernel_states
+from swarmbus.overlay.core.kernel_state import SITE_TUNNEL, KernelState, diff_kernel_states
 from swarmbus.overlay.core.known_networks import KnownNetworks, merge_without_removals
-from swarmbus.overlay.shell import conntrack, dns_standby, namespaces, task_namespaces
+from swarmbus.overlay.core.site_health import SiteHealth
+from swarmbus.overlay.shell import conntrack, dns_standby, namespaces, site_probes, task_namespaces
 from swarmbus.overlay.shell.dns_server import NameServer
 from swarmbus.overlay.shell.engine_dns import redirect_engine_dns
 from swarmbus.overlay.shell.kernel import KernelNetworking
@@ -64,6 +65,7 @@ class OverlayApp:
         address = own_address(parse_address(facts.remote_addr).host) if facts.remote_addr else ""
         self._kernel = KernelNetworking(facts.node_id, settings.port, address)
         self._held = KernelState()
+        self._site_health = SiteHealth(facts.node_id)
         self._problem = ""
         self._dns_server = NameServer(self._known.find_task_by_address, runtime.rng)
         self._standby: socket.socket | None = None
@@ -113,12 +115,13 @@ class OverlayApp:
         self._owner.spawn("kernel", self._reconcile_loop())
         self._owner.spawn("leader", self._watch_leaders())
         self._owner.spawn("facts", self._watch_manager_list())
+        self._owner.spawn("sites", self._probe_from_site())
         raise await self._owner.failed()
 
     async def stop(self) -> None:
         """Stop this process, and remove the node's networks if they are no longer needed.
 
-        The networks stay if tasks use them, or if the supervisor has exited and left the data plane running.
+        The networks stay if tasks or sites use them, or if the supervisor has exited and left the data plane running.
         Connections between overlay namespaces stay open until the data plane closes them, even after the namespace's
         name is removed.
         """
@@ -133,9 +136,26 @@ class OverlayApp:
         await self._dns_server.close()
         if self._standby is not None:
             self._standby.close()
-        if self._listener is not None and not has_tasks and os.getppid() == self._parent:
+        is_used = has_tasks or await self._keeps_serving_sites()
+        if self._listener is not None and not is_used and os.getppid() == self._parent:
             with contextlib.suppress(SystemCommandFailed):
                 await self._kernel.remove()
+
+    async def _keeps_serving_sites(self) -> bool:
+        """Return whether the tunnel carries the routing mesh, and the data plane outlives this process."""
+        if SITE_TUNNEL not in self._held.routes.values():
+            return False
+        shutdown = await self._runtime.node.get_shutdown()
+        return shutdown is None or shutdown.back_within_s > 0
+
+    async def _probe_from_site(self) -> None:
+        while True:
+            targets = self._site_health.list_targets(self._known.nodes)
+            self._site_health.record_round(await site_probes.probe_namespaces(self._kernel.netns, targets))
+            if not targets:
+                async with self._reconciled:
+                    await self._reconciled.wait_for(lambda: self._held.is_behind_nat)
+            await asyncio.sleep(site_probes.INTERVAL_S)
 
     # -- handing over DNS
 
@@ -243,6 +263,7 @@ class OverlayApp:
         await self._kernel.route_from_node([each for each in removed_addresses if each not in taken], remove=True)
 
     async def _handle_status(self, context: Context, request: Empty) -> overlay.OverlayStatus:
+        peers, keys = await self._kernel.read_tunnel_peers(), self._known.get_peer_public_keys()
         nodes, tasks = self._known.count_nodes_and_tasks()
         return overlay.OverlayStatus(
             epoch=self._confirmed,
@@ -254,7 +275,8 @@ class OverlayApp:
             nodes=nodes,
             tasks=tasks,
             problem=self._problem or self._known.describe_unavailable(self._known.networks.values()),
-            peers=await self._kernel.read_tunnel_peers(self._known.get_peer_public_keys()),
+            peers=tuple(peer for key, peer in peers.items() if key in keys),
+            report=self._site_health.build_report(self._known, peers, self._kernel.port),
         )
 
     # -- reconciling the kernel state

@@ -32,6 +32,7 @@ from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_
 from swarmbus.overlay.core import nftables_rules
 from swarmbus.overlay.core.forwarded_ports import ForwardedPort
 from swarmbus.overlay.core.kernel_state import (
+    SITE_TUNNEL,
     TUNNEL,
     KernelState,
     KernelStateDiff,
@@ -43,6 +44,8 @@ from swarmbus.overlay.shell import namespaces, ndp_proxy
 from swarmbus.overlay.shell.forwarding import IpForwarding
 from swarmbus.overlay.shell.vxlan import VxlanDevice
 from swarmbus.overlay.shell.wireguard import (
+    KEEPALIVE_S,
+    NAT_KEEPALIVE_S,
     KernelTunnel,
     UserspaceTunnel,
     WireGuardDeviceState,
@@ -140,6 +143,7 @@ class KernelNetworking:
                 "ipv4/conf/all/rp_filter": "0",
                 "ipv4/conf/default/send_redirects": "0",
                 "ipv4/conf/default/rp_filter": "0",
+                f"ipv4/conf/{self._tunnel_name}/send_redirects": "0",
             }
         )
         # IPv6 needs an MTU of 1280, so on a narrower path, the host fragments the largest packets. TCP can avoid that.
@@ -186,8 +190,8 @@ class KernelNetworking:
         self.port = device.port
         self.public_key = X25519PrivateKey.from_private_bytes(device.private_key).public_key().public_bytes_raw()
 
-    async def read_tunnel_peers(self, keys: frozenset[bytes]) -> tuple[OverlayPeer, ...]:
-        return () if self._tunnel is None else list_device_peers(await asyncio.to_thread(self._tunnel.read), keys)
+    async def read_tunnel_peers(self) -> dict[bytes, OverlayPeer]:
+        return {} if self._tunnel is None else list_device_peers(await asyncio.to_thread(self._tunnel.read))
 
     async def read(self) -> KernelState:
         """Read the current kernel state.
@@ -203,7 +207,8 @@ class KernelNetworking:
             )
             for each in json.loads(output, object_pairs_hook=_parse_route):
                 if each.get("type", "unicast") == "unicast" and each["dst"] != "default" and "/" not in each["dst"]:
-                    targets = {self._tunnel_name: TUNNEL, self._plain.name: format_unencrypted_route(each["node"])}
+                    tunnel = SITE_TUNNEL if each.get("metrics") else TUNNEL
+                    targets = {self._tunnel_name: tunnel, self._plain.name: format_unencrypted_route(each["node"])}
                     routes[each["dst"]] = targets.get(each["dev"], each["dev"])
         balanced: dict[str, tuple[str, ...]] = {}
         for family in nftables_rules.FAMILIES:
@@ -280,7 +285,8 @@ class KernelNetworking:
         assert self._tunnel is not None, "start() was called"
         await self._prepare_routes(change, wanted)
         if change.ends or change.allowed:
-            await asyncio.to_thread(self._tunnel.add, change.ends, change.allowed)
+            keepalive_s = NAT_KEEPALIVE_S if wanted.is_behind_nat else KEEPALIVE_S
+            await asyncio.to_thread(self._tunnel.add, change.ends, change.allowed, keepalive_s)
         await self._add_routes(change.routes, wanted.namespace_address)
         script = nftables_rules.build_load_balancing_rules(change.balanced, change.unbalanced)
         if change.forwarded_ports is not None:
@@ -351,6 +357,8 @@ class KernelNetworking:
             await self._run_in_namespace("ip", "-force", "-batch", "-", stdin="\n".join(lines) + "\n", may_fail=True)
 
     def _format_route_target(self, device: str) -> str:
+        if device == SITE_TUNNEL:
+            return f"dev {self._tunnel_name} mtu {MTU_MIN}"
         if device == TUNNEL:
             return f"dev {self._tunnel_name}"
         return self._plain.format_ip_route_args(device.split()[1]) if is_remote_route(device) else f"dev {device}"

@@ -23,9 +23,10 @@ from msgspec import Struct, field
 from swarmbus.kit import portable
 from swarmbus.kit.messages.overlay import OverlayPeer
 from swarmbus.kit.runtime.host.processes import has_our_privileges
+from swarmbus.overlay.core.kernel_state import LEARNED
 
-KEEPALIVE_S = 25
-"""The WireGuard keepalive interval. Keepalives keep the return path open for a node behind NAT."""
+KEEPALIVE_S, NAT_KEEPALIVE_S = 25, 5
+"""The WireGuard keepalive intervals. After its router's address changes, only a node behind NAT can reopen the path."""
 ADDRESSES_PER_MESSAGE = 400
 """The maximum number of allowed IPs in one netlink message, because a netlink attribute holds at most 64 KiB."""
 TIMEOUT_S, CHECK_INTERVAL_S = 10.0, 0.01
@@ -54,7 +55,7 @@ class WireGuardTunnel(Protocol):
     def configure(self, private_key: bytes, port: int) -> None:
         """Set the private key and the UDP listen port."""
 
-    def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> None:
+    def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes], keepalive_s: int = KEEPALIVE_S) -> None:
         """Set the given peer endpoints and allowed addresses, and leave all others unchanged.
 
         Assigning an address to a peer immediately removes it from its previous peer.
@@ -64,12 +65,13 @@ class WireGuardTunnel(Protocol):
         """Remove peers."""
 
 
-def list_device_peers(device: WireGuardDeviceState, keys: frozenset[bytes]) -> tuple[OverlayPeer, ...]:
-    return tuple(
-        OverlayPeer(addr=host, port=port, last_handshake_at=device.last_handshake.get(key, 0.0))
+def list_device_peers(device: WireGuardDeviceState) -> dict[bytes, OverlayPeer]:
+    """Return the peers that have an endpoint, by key."""
+    return {
+        key: OverlayPeer(addr=host, port=port, last_handshake_at=device.last_handshake.get(key, 0.0))
         for key, (host, port) in device.ends.items()
-        if key in keys
-    )
+        if host
+    }
 
 
 def _group_allowed_ips_by_peer(ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> dict[bytes, list[str]]:
@@ -113,6 +115,7 @@ class UserspaceTunnel:
                     found.port = int(value)
                 case "public_key":
                     key = bytes.fromhex(value)
+                    found.ends[key] = LEARNED
                 case "endpoint":
                     host, _, port = value.rpartition(":")
                     found.ends[key] = (host.strip("[]"), int(port))
@@ -128,14 +131,14 @@ class UserspaceTunnel:
         self._send_control_request(f"set=1\nprivate_key={private_key.hex()}\nlisten_port={port}\n\n")
         enlarge_udp_buffers(self._path.stem)
 
-    def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> None:
+    def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes], keepalive_s: int = KEEPALIVE_S) -> None:
         lines = ["set=1"]
         for key, addresses in _group_allowed_ips_by_peer(ends, allowed).items():
             lines.append(f"public_key={key.hex()}")
-            if key in ends:
+            if ends.get(key, LEARNED) != LEARNED:
                 host, port = ends[key]
                 lines.append(f"endpoint={f'[{host}]' if ':' in host else host}:{port}")
-                lines.append(f"persistent_keepalive_interval={KEEPALIVE_S}")
+                lines.append(f"persistent_keepalive_interval={keepalive_s}")
             lines += [f"allowed_ip={address}/{ip_address(address).max_prefixlen}" for address in addresses]
         self._send_control_request("\n".join(lines) + "\n\n")
         if ends:
@@ -235,12 +238,12 @@ class KernelTunnel:
             _pack_netlink_attribute(_PRIVATE_KEY, private_key) + _pack_netlink_attribute(_PORT, struct.pack("H", port))
         )
 
-    def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> None:
+    def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes], keepalive_s: int = KEEPALIVE_S) -> None:
         for key, addresses in _group_allowed_ips_by_peer(ends, allowed).items():
             peer = _pack_netlink_attribute(_PEER_KEY, key)
-            if key in ends:
+            if ends.get(key, LEARNED) != LEARNED:
                 peer += _pack_netlink_attribute(_PEER_END, _pack_endpoint(ends[key]))
-                peer += _pack_netlink_attribute(_PEER_KEEPALIVE, struct.pack("H", KEEPALIVE_S))
+                peer += _pack_netlink_attribute(_PEER_KEEPALIVE, struct.pack("H", keepalive_s))
             for start in range(0, max(1, len(addresses)), ADDRESSES_PER_MESSAGE):
                 batch = b"".join(
                     _pack_nested_attribute(0, _pack_allowed_ip(each))
@@ -298,6 +301,7 @@ def _parse_peer_attributes(found: WireGuardDeviceState, peer: dict[int, bytes], 
     from the previous part.
     """
     key = peer.get(_PEER_KEY, before)
+    found.ends.setdefault(key, LEARNED)
     if _PEER_END in peer:
         found.ends[key] = _unpack_endpoint(peer[_PEER_END])
     if _PEER_LAST_HANDSHAKE in peer:

@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
@@ -37,6 +38,7 @@ from swarmbus.kit.messages.overlay import (
 from swarmbus.kit.model.data_mounts import expand_slot_hostname
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
+from swarmbus.kit.model.networking.sites import SiteIndex, get_site, is_relay, supports_sites
 from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
@@ -49,7 +51,7 @@ GATEWAY_NETWORK = NetworkId("between-rooms")
 """The ID of a pseudo-network for traffic between gateways.
 
 Its members are the nodes whose gateways reach each other's tasks through the overlay tunnel (see
-``forwarded_ports.py``).
+``forwarded_ports.py``). While the cluster has a site, every node that supports sites is a member.
 """
 KERNEL_TUNNEL = "wireguard"
 """The tunnel type that runs in the kernel. Using it is cheaper than proxying connections between gateways."""
@@ -90,6 +92,9 @@ class OverlayTableBuilder:
         The dicts above do the same for other objects.
         """
         self._slots = SlotDnsNames()
+        self._site_index = SiteIndex(view.nodes.values())
+        self._are_all_nodes_stale = bool(self._site_index.sites)
+        self._relays = {each.id for each in view.nodes.values() if is_relay(each)}
         if any(is_overlay(network) for network in view.networks.values()):
             self._networks = dict.fromkeys(view.networks)
             for task in view.tasks.values():
@@ -97,11 +102,11 @@ class OverlayTableBuilder:
                     self._slots.apply(task, is_gone=False)
                     self._tasks[task.id] = None
             self._services = dict.fromkeys(view.services)
-            self.refresh(view)
+        self.refresh(view)
 
     @property
     def is_stale(self) -> bool:
-        return bool(self._networks or self._tasks or self._services or self._members)
+        return bool(self._networks or self._tasks or self._services or self._members or self._are_all_nodes_stale)
 
     def on_store_event(self, event: ObjectChangeEvent) -> None:
         obj = event.object
@@ -135,7 +140,9 @@ class OverlayTableBuilder:
 
     def _on_node_change(self, event: ObjectChangeEvent, node: Node) -> None:
         """Mark a node's rows for recomputation. Its tasks are omitted from the table while it is down."""
-        if self._entries and _get_node_address_and_state(event.old) != _get_node_address_and_state(event.new):
+        self._are_all_nodes_stale |= self._site_index.apply(node, is_removed=event.new is None)
+        (self._relays.add if is_relay(node) else self._relays.discard)(node.id)
+        if self._entries and _get_node_fields(event.old) != _get_node_fields(event.new):
             self._members[node.id] = None
 
     def set_tunnel_endpoint(self, view: StoreView, node: NodeId, tunnel_endpoint: WatchOverlays) -> None:
@@ -167,7 +174,8 @@ class OverlayTableBuilder:
         changed: dict[str, frozenset[NetworkId]] = {}
         for network_id in _pop_stale_keys(self._networks):
             self._set_entry(changed, network_id, _build_network_entry(view, network_id))
-        moved = dict.fromkeys(self._members)
+        moved = dict.fromkeys((*self._members, *(view.nodes if self._are_all_nodes_stale else ())))
+        self._are_all_nodes_stale = False
         self._mark_stale_tasks(view)
         for task_id in _pop_stale_keys(self._tasks):
             moved |= dict.fromkeys(self._refresh_task(view, changed, task_id))
@@ -192,9 +200,19 @@ class OverlayTableBuilder:
             self._tasks |= {task.id: None for task in view.tasks_of_service(service_id).values() if task.networks}
 
     def get_node_networks(self, node: NodeId) -> frozenset[NetworkId]:
-        """Return a node's networks: those of its tasks, and ``GATEWAY_NETWORK`` if it is a member."""
-        own = frozenset(network for networks in self._on_node.get(node, {}).values() for network in networks)
+        """Return a node's networks: those of its tasks, and ``GATEWAY_NETWORK`` if it is a member.
+
+        The relay also gets the networks that have tasks in several sites.
+        """
+        own = self._get_task_networks(node)
+        if node in self._relays:
+            sites = self._site_index.sites.items()
+            pairs = {(network, site) for member, site in sites for network in self._get_task_networks(member)}
+            own |= {network for network, count in Counter(network for network, _ in pairs).items() if count > 1}
         return own | {GATEWAY_NETWORK} if node in self._gateway_network_nodes else own
+
+    def _get_task_networks(self, node: NodeId) -> frozenset[NetworkId]:
+        return frozenset(network for networks in self._on_node.get(node, {}).values() for network in networks)
 
     def build_full_table(self, networks: frozenset[NetworkId]) -> OverlayTable:
         rows = (entry.row for entry in self._entries.values() if entry.networks & networks)
@@ -271,36 +289,48 @@ class OverlayTableBuilder:
         networks = self.get_node_networks(node_id)
         if not networks:
             return None
+        site, is_member = get_site(node), node_id in self._gateway_network_nodes
         row = OverlayNode(
             id=node_id,
             public_key=tunnel_endpoint.public_key,
             addr=node.status.addr,
             port=tunnel_endpoint.port,
-            plain_port=0 if _is_overlay_encrypted(view.cluster) else tunnel_endpoint.plain_port,
-            room=overlay_namespace_address(node_id) if node_id in self._gateway_network_nodes else "",
+            plain_port=0 if site or _is_overlay_encrypted(view.cluster) else tunnel_endpoint.plain_port,
+            room=overlay_namespace_address(node_id) if is_member else "",
             is_namespace_unencrypted=_is_gateway_network_unencrypted(view),
+            is_mesh_only=is_member
+            and (node_id in self._site_index.sites or not _has_kernel_path(view, tunnel_endpoint)),
+            site=site,
+            is_relay=is_relay(node),
         )
         return _OverlayTableEntry(networks, row)
 
     def _refresh_gateway_network(self, view: StoreView, node: NodeId) -> None:
-        """Add a node to ``GATEWAY_NETWORK`` if the kernel handles its tunnel traffic, and remove it otherwise."""
-        tunnel_endpoint = self._tunnel_endpoints[node]
-        if tunnel_endpoint.tunnel == KERNEL_TUNNEL or (
-            tunnel_endpoint.tunnel and tunnel_endpoint.plain_port and _is_gateway_network_unencrypted(view)
-        ):
+        """Add a node to ``GATEWAY_NETWORK`` if the kernel handles its tunnel traffic or sites need it, or else remove it."""
+        if _has_kernel_path(view, self._tunnel_endpoints[node]) or self._connects_to_sites(view.nodes.get(node)):
             self._gateway_network_nodes.add(node)
         else:
             self._gateway_network_nodes.discard(node)
+
+    def _connects_to_sites(self, node: Node | None) -> bool:
+        return bool(self._site_index.sites) and node is not None and supports_sites(node) and not node.status.archived
 
     def _unregistered_node_entry(self, node: Node) -> _OverlayTableEntry | None:
         """Return a placeholder row for a node that hasn't sent its tunnel endpoint to this leader yet.
 
         The placeholder makes other nodes keep their existing routes to the node's overlay namespace.
         """
-        if node.id not in self._on_node:
+        if node.id not in self._on_node and not self._connects_to_sites(node):
             return None
         row = OverlayNode(
-            id=node.id, public_key=b"", addr=node.status.addr, port=0, room=overlay_namespace_address(node.id)
+            id=node.id,
+            public_key=b"",
+            addr=node.status.addr,
+            port=0,
+            room=overlay_namespace_address(node.id),
+            is_mesh_only=node.id in self._site_index.sites,
+            site=get_site(node),
+            is_relay=is_relay(node),
         )
         return _OverlayTableEntry(frozenset((GATEWAY_NETWORK,)), row)
 
@@ -403,6 +433,11 @@ def _is_overlay_encrypted(cluster: object) -> bool:
     return not isinstance(cluster, Cluster) or cluster.spec.networking.overlay_encrypted
 
 
+def _has_kernel_path(view: StoreView, endpoint: WatchOverlays) -> bool:
+    uses_vxlan = bool(endpoint.tunnel and endpoint.plain_port) and _is_gateway_network_unencrypted(view)
+    return uses_vxlan or endpoint.tunnel == KERNEL_TUNNEL
+
+
 def _is_gateway_network_unencrypted(view: StoreView) -> bool:
     return not any(_encryption_settings(view.cluster))
 
@@ -434,8 +469,11 @@ def _is_node_ready(view: StoreView, node_id: NodeId) -> bool:
     return node is not None and node.status.state is NodeState.READY
 
 
-def _get_node_address_and_state(node: object) -> object:
-    return (node.status.addr, node.status.state) if isinstance(node, Node) else None
+def _get_node_fields(node: object) -> object:
+    if not isinstance(node, Node):
+        return None
+    status = node.status
+    return status.addr, status.state, status.archived, get_site(node), is_relay(node), supports_sites(node)
 
 
 def _pop_stale_keys(stale: dict[KeyT, None]) -> tuple[KeyT, ...]:

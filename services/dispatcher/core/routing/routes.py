@@ -51,6 +51,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import get_wake_timeout_s
 from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
 from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS
+from swarmbus.kit.model.networking.sites import is_reached_by_tunnel
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
 from swarmbus.kit.model.typed_data.node_reports import has_capability
@@ -462,7 +463,8 @@ class RouteTableBuilder:
                 continue
             if port.ingress.task_socket and not _supports_task_socket(node):
                 continue
-            needs_gateway = is_port_restricted or _is_on_own_network(task, reported)
+            is_tunneled = is_reached_by_tunnel(node)
+            needs_gateway = is_port_restricted or is_tunneled or _is_on_own_network(task, reported)
             is_private = self._ingress_config.encrypted or needs_gateway
             forwarded_port = get_forwarded_port(view, task, port) if is_private and target == port.target_port else 0
             yield Backend(
@@ -474,7 +476,9 @@ class RouteTableBuilder:
                 draining=task.desired_state > TaskState.COMPLETE or task.id in canary_tasks.withdrawn,
                 is_private=is_private,
                 via=self._get_gateway_mesh_address(node) if is_private else "",
-                entrance=f"{overlay_namespace_address(node.id)}:{forwarded_port}" if forwarded_port else "",
+                entrance=f"{overlay_namespace_address(node.id)}:{forwarded_port}"
+                if forwarded_port and not is_tunneled
+                else "",
                 weight=_get_node_backend_weight(node, port.ingress.weight_label) if port.ingress.weight_label else 1.0,
                 is_isolated=reported.port in TASK_PORTS and _has_own_network_namespace(view, task, reported),
                 is_canary=task.id in canary_tasks.current,
@@ -488,6 +492,8 @@ class RouteTableBuilder:
         """Return the address at which a node's gateway accepts connections for its tasks, or an empty string if
         unknown.
         """
+        if is_reached_by_tunnel(node):
+            return f"{overlay_namespace_address(node.id)}:{MESH_PORT}"
         addr, port = node.status.addr, self._mesh_ports.get(node.id, self._assumed_mesh_port)
         if not (addr and port):
             return ""
@@ -632,7 +638,14 @@ def _node_fields_for_backends(node: objects.Node) -> object:
     """Return the node fields that the routes to its tasks depend on."""
     state = node.status.state
     is_disconnected, is_down = state is NodeState.DISCONNECTED, state is NodeState.DOWN
-    return node.status.addr, is_disconnected, is_down, node.spec, _supports_task_socket(node)
+    return (
+        node.status.addr,
+        is_disconnected,
+        is_down,
+        node.spec,
+        _supports_task_socket(node),
+        is_reached_by_tunnel(node),
+    )
 
 
 def _supports_task_socket(node: objects.Node) -> bool:

@@ -100,8 +100,8 @@ class ConnectionTracker:
         """``ports`` is a live mapping of all of the worker's ports."""
         self.loop = loop
         self.shared = SharedWorkerResources(loop)
-        self.mesh = GatewayMesh(self.shared)
         self.namespaces = OverlayConnector(loop)
+        self.mesh = GatewayMesh(self.shared, self.namespaces.create_socket)
         self.awaiting_tasks = BackendWaitQueue(loop)
         self.flows: set[ProxiedFlow] = set()
         self.task_pool = TaskConnectionPool(loop, self.flows, connections_max)

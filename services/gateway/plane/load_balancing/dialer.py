@@ -28,10 +28,12 @@ from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.load_balancing.connections import LOCAL_RESOURCE_ERRORS, ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.mesh.connector import ACCEPTED, RelayHeader, encode_relay_header
+from swarmbus.gateway.plane.mesh.peer_pool import SITE_TIMEOUT_S
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, GONE, WRITE
 from swarmbus.gateway.plane.transport.relay import READ_OR_GONE
 from swarmbus.gateway.plane.transport.sockets import bind_transparent, new_socket, new_unix_socket, set_nodelay
+from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
 
 ATTEMPTS_MAX = 3
 OWN_ADDRESS_S = 30.0
@@ -212,6 +214,9 @@ class BackendDialer(ABC):
     def time_out(self) -> None:
         target = self._target
         assert target is not None, "an attempt has a task"
+        if is_namespace_address(target.via) and self._connections.loop.now < self._dialed_at + SITE_TIMEOUT_S:
+            self._connections.start_connect_timeout(self)
+            return
         if target.via:
             self._connections.mesh.get_peer_pool(target).mark_unresponsive()
         if self._via_namespace:
@@ -386,7 +391,8 @@ class BackendDialer(ABC):
     @staticmethod
     def _failure_reason(target: BackendTarget, *, timed_out: bool, is_refused: bool) -> str:
         if target.via and not is_refused:
-            return f"no task is reachable through its node's gateway at {target.via}"
+            place = "behind NAT" if is_namespace_address(target.via) else f"at {target.via}"
+            return f"no task is reachable through its node's gateway {place}"
         return (
             f"no task responds: {'timed out connecting to' if timed_out else 'nothing is listening on'} "
             f"{target.socket_path or f'{target.addr}:{target.port}'}"

@@ -19,7 +19,7 @@ import json
 import socket
 import ssl
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
@@ -55,7 +55,8 @@ class RelayHeader(NamedTuple):
 class GatewayMesh:
     """This node's TLS identity and its connections to other gateways."""
 
-    def __init__(self, shared: SharedWorkerResources) -> None:
+    def __init__(self, shared: SharedWorkerResources, create_socket: Callable[[str], socket.socket]) -> None:
+        self.create_socket = create_socket
         self._shared = shared
         self._identity: MeshIdentity | None = None
         self._client: ssl.SSLContext | None = None
@@ -93,9 +94,7 @@ class GatewayMesh:
         key = target.via, target.node_id
         peer = self._peers.get(key)
         if peer is None:
-            peer = PeerConnectionPool(
-                self._shared, target, self.start_client_tls, self.unresponsive, self._remove_peer_pool
-            )
+            peer = PeerConnectionPool(self._shared, target, self, self.unresponsive, self._remove_peer_pool)
             self._peers[key] = peer
         return peer
 

@@ -20,7 +20,8 @@ from weakref import WeakSet
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, EpollEventLoop
-from swarmbus.gateway.plane.transport.sockets import probe_peer
+from swarmbus.gateway.plane.transport.sockets import new_socket, probe_peer
+from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
 
 BACKOFF_S = 30.0
 """After a connection to a forwarded port fails, clients avoid that port for this long."""
@@ -68,6 +69,12 @@ class OverlayConnector:
         else:
             self.track_connection(target, sock)
         return sock
+
+    def create_socket(self, host: str) -> socket.socket:
+        """Return a socket that can reach a host, or another node's overlay namespace. Raises OSError."""
+        if not is_namespace_address(host):
+            return new_socket(host)
+        return self._spare.pop() if self._spare else self._create_namespace_sockets(host)
 
     def track_connection(self, target: BackendTarget, sock: socket.socket) -> None:
         """Track a connection, so that it is reset if the task's node is removed or lost."""

@@ -22,7 +22,8 @@ from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.plane.transport.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.transport.loop import BOTH_ON_EDGE, GONE, WRITE, EpollEventLoop, Timer
 from swarmbus.gateway.plane.transport.relay import SharedWorkerResources
-from swarmbus.gateway.plane.transport.sockets import enable_keepalive, new_socket
+from swarmbus.gateway.plane.transport.sockets import enable_keepalive
+from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
 
 HANDSHAKES_MAX = 32
 IDLE_MAX = 64
@@ -30,13 +31,19 @@ UNUSED_S = 30.0
 AGE_MAX_S = 3600.0
 """The maximum age at which a connection is reused. The limit ensures that certificates are verified again."""
 CONNECT_TIMEOUT_S = 1.0
+SITE_TIMEOUT_S = 3.0
+"""The connect timeout toward a node behind NAT, which allows for a lost packet."""
 HANDSHAKE_TIMEOUT_S = 3.0
 DRAIN_TIMEOUT_S = 1.0
 PROBE_INTERVAL_S = 1.0
 """The interval between probes of an unresponsive gateway."""
 
-StartTls = Callable[[socket.socket, BackendTarget], FramedTlsSocket]
-"""Starts TLS with the gateway of a task's node. Raises OSError on failure."""
+
+class MeshTransport(Protocol):
+    create_socket: Callable[[str], socket.socket]
+
+    def start_client_tls(self, sock: socket.socket, target: BackendTarget) -> FramedTlsSocket:
+        """Start TLS with the gateway of a task's node. Raises OSError on failure."""
 
 
 class PeerConnectionWaiter(Protocol):
@@ -54,7 +61,7 @@ class PeerConnectionPool:
         self,
         shared: SharedWorkerResources,
         target: BackendTarget,
-        start_tls: StartTls,
+        transport: MeshTransport,
         unresponsive: set[PeerConnectionPool],
         unused: Callable[[PeerConnectionPool], None],
     ) -> None:
@@ -65,7 +72,7 @@ class PeerConnectionPool:
         """
         self._shared = shared
         self._loop = shared.loop
-        self._start_tls = start_tls
+        self._transport = transport
         self._unresponsive = unresponsive
         self._unused = unused
         self._target = target
@@ -164,7 +171,7 @@ class PeerConnectionPool:
 
     def _start_connect_attempt(self) -> None:
         self._attempts += 1
-        ConnectAttempt(self._loop, self, self._target, self._start_tls).start()
+        ConnectAttempt(self._loop, self, self._target, self._transport).start()
         self._schedule_idle_cleanup()
 
     def _schedule_idle_cleanup(self) -> None:
@@ -238,21 +245,22 @@ class ConnectAttempt:
     """A connection attempt to a gateway."""
 
     def __init__(
-        self, loop: EpollEventLoop, pool: PeerConnectionPool, target: BackendTarget, start_tls: StartTls
+        self, loop: EpollEventLoop, pool: PeerConnectionPool, target: BackendTarget, transport: MeshTransport
     ) -> None:
         self._loop = loop
-        self._start_tls = start_tls
+        self._transport = transport
         self._pool = pool
         self._target = target
         self._sock: socket.socket | FramedTlsSocket | None = None
         self._since = loop.now
-        self._timer = loop.call_later(CONNECT_TIMEOUT_S, self._on_timeout)
+        timeout_s = SITE_TIMEOUT_S if is_namespace_address(target.via) else CONNECT_TIMEOUT_S
+        self._timer = loop.call_later(timeout_s, self._on_timeout)
 
     def start(self) -> None:
         """Start connecting. The result is reported in a later event loop iteration."""
         host, _, port = self._target.via.rpartition(":")
         try:
-            self._sock = new_socket(host.strip("[]"))
+            self._sock = self._transport.create_socket(host.strip("[]"))
             enable_keepalive(self._sock)
             code = self._sock.connect_ex((host.strip("[]"), int(port)))
             if code not in {0, errno.EINPROGRESS}:
@@ -273,7 +281,7 @@ class ConnectAttempt:
                     raise OSError(code, os.strerror(code))
                 if not events & WRITE:
                     return
-                self._sock = self._start_tls(self._sock, self._target)
+                self._sock = self._transport.start_client_tls(self._sock, self._target)
                 self._timer.cancel()
                 self._timer = loop.call_later(HANDSHAKE_TIMEOUT_S, self._on_timeout)
             assert isinstance(self._sock, FramedTlsSocket), "there is a connection"

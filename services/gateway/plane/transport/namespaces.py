@@ -9,6 +9,8 @@ from __future__ import annotations
 import ctypes
 import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from swarmbus.gateway.plane.transport.sockets import new_socket
 
@@ -20,7 +22,13 @@ _OWN_NAMESPACE = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 def create_sockets_in_namespace(path: str, host: str, count: int) -> list[socket.socket]:
-    """Create ``count`` sockets in the network namespace at ``path``.
+    with enter_namespace(path):
+        return [new_socket(host) for _ in range(count)]
+
+
+@contextmanager
+def enter_namespace(path: str) -> Iterator[None]:
+    """Move this thread to the network namespace at ``path``, to create sockets there.
 
     Raises OSError if the namespace doesn't exist or can't be entered. Only the sockets keep a reference to the
     namespace, so the kernel can free it when the last one closes.
@@ -30,7 +38,7 @@ def create_sockets_in_namespace(path: str, host: str, count: int) -> list[socket
         if _LIBC.setns(namespace_fd, _CLONE_NEWNET) != 0:
             raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {path}")
         try:
-            return [new_socket(host) for _ in range(count)]
+            yield
         finally:
             if _LIBC.setns(_OWN_NAMESPACE, _CLONE_NEWNET) != 0:
                 raise SystemExit("cannot return to the node's network namespace, exiting")

@@ -17,3 +17,8 @@ def is_loopback_host(host: str) -> bool:
         return ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
+
+
+def is_namespace_address(address: str) -> bool:
+    """Return whether an IP address, with or without a port, is that of a node's overlay namespace (240.0.0.0/5)."""
+    return address.startswith(("240.", "241.", "242.", "243.", "244.", "245.", "246.", "247."))

@@ -40,3 +40,18 @@ def is_relay(node: Node) -> bool:
 
 def find_relay(nodes: Iterable[Node]) -> Node | None:
     return next(filter(is_relay, nodes), None)
+
+
+class SiteIndex:
+    """The site of each node that is reached by the tunnel. While there is one, every capable node runs its tunnel."""
+
+    def __init__(self, nodes: Iterable[Node]) -> None:
+        self.sites = {each.id: get_site(each) for each in nodes if is_reached_by_tunnel(each)}
+
+    def apply(self, node: Node, *, is_removed: bool) -> bool:
+        """Record a changed node, and return whether the cluster got its first site or lost its last one."""
+        had_sites = bool(self.sites)
+        self.sites.pop(node.id, None)
+        if not is_removed and is_reached_by_tunnel(node):
+            self.sites[node.id] = get_site(node)
+        return had_sites != bool(self.sites)
