@@ -11,11 +11,12 @@ from swarmbus.client.client import Client
 from swarmbus.kit.bus.api import Bus, LocalAddress
 from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.messages import routes, supervise
+from swarmbus.kit.messages import overlay, routes, supervise
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.firewall.blocked_ports import BlockedPort, find_blocked_host_ports
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, Role
+from swarmbus.kit.model.typed_data.report_types import TunnelReport
 from swarmbus.kit.runtime.host.host_firewall import read_host_firewall
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.supervisor.config import NodeSettings
@@ -38,6 +39,7 @@ async def check_host_firewall(
     address = parse_address(status.remote_addr).host
     published = find_blocked_host_ports(report, address, _to_spec(gateway.external_ports))
     published += find_blocked_host_ports(report, address, _to_spec(gateway.kernel_ports, DataPlane.NFT))
+    ingress_count = len(published)
     for version in read_active_specs(settings.state_dir / "worker"):
         spec = ServiceSpec(annotations=version.annotations, task=version.task, endpoint=version.endpoint)
         ports = [each for each in spec.endpoint.ports if each.publish_mode is PublishMode.HOST]
@@ -46,7 +48,12 @@ async def check_host_firewall(
     if status.role is Role.MANAGER:
         numbers += (each.port for each in derive_node_ports(status.remote_addr))
         numbers = numbers if await _has_other_nodes(bus, status.control_socket) else []
-    cluster = find_blocked_host_ports(report, address, _to_spec(f"{each}/tcp" for each in numbers))
+    keys, tunnel = [f"{each}/tcp" for each in numbers], await _fetch_tunnel(settings, bus)
+    if tunnel.is_in_site:
+        keys, published = [], published[ingress_count:]  # Requests arrive through the tunnel, which this node opens.
+    elif tunnel.port:
+        keys.append(f"{tunnel.port}/udp")
+    cluster = find_blocked_host_ports(report, address, _to_spec(keys))
     return list(describe_blocked_ports(list(dict.fromkeys(published)), cluster))
 
 
@@ -71,6 +78,14 @@ def _to_spec(keys: Iterable[str], plane: DataPlane = DataPlane.USERLAND) -> Serv
         for port, name in pairs
     )
     return ServiceSpec(annotations=Annotations(name=""), endpoint=EndpointSpec(ports=ports))
+
+
+async def _fetch_tunnel(settings: NodeSettings, bus: Bus) -> TunnelReport:
+    with suppress(SwarmError):
+        connection = await bus.dial(LocalAddress(path=str(settings.run_dir / "overlay.sock")))
+        if (status := await connection.call(overlay.STATUS, Empty())).peers or status.nodes:
+            return status.report
+    return TunnelReport()
 
 
 async def _has_other_nodes(bus: Bus, control_socket: str) -> bool:

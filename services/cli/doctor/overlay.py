@@ -12,6 +12,7 @@ from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_fi
 from swarmbus.cli.doctor.forwarding import check_firewall_forwarding
 from swarmbus.cli.doctor.ping import ping
 from swarmbus.kit.bus.api import Bus, LocalAddress
+from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages import overlay
 from swarmbus.kit.messages.method import Empty
@@ -56,7 +57,9 @@ async def run_overlay_checks(
         yield each
     for each in check_peer_connectivity(status.peers, now):
         yield each
-    mtu_checks = (asyncio.to_thread(_check_path_mtu, peer.addr, status) for peer in status.peers)
+    routers = {parse_address(each).host for each in status.report.endpoints.values()}  # Sites use a lower MTU.
+    direct = () if status.report.is_in_site else (each for each in status.peers if each.addr not in routers)
+    mtu_checks = (asyncio.to_thread(_check_path_mtu, peer.addr, status) for peer in direct)
     for found in await asyncio.gather(*mtu_checks):
         if found is not None:
             yield found

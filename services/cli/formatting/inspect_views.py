@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 
 from swarmbus.cli.formatting.tables import format_manager_status, format_ports, format_task_name
 from swarmbus.kit.messages.control import TaskReply
 from swarmbus.kit.model.cluster_specs import OrchestrationConfig, SchedulingConfig
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.sites import get_site, is_relay
 from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, Service, TokenLimits
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
 from swarmbus.kit.model.status.downtime import format_downtime
 from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.syntax.time_format import format_duration, format_timestamp
-from swarmbus.kit.model.typed_data.node_reports import LAST_DOWNTIME
+from swarmbus.kit.model.typed_data.node_reports import LAST_DOWNTIME, TUNNEL
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.scaling_text import list_autoscale_fields
 
@@ -135,7 +137,19 @@ def _format_join_token(token: str, limits: TokenLimits) -> str:
     return f"{token}{until}{times}"
 
 
-def format_node_details(node: Node) -> list[str]:
+def _list_site_fields(node: Node, relay: Node | None) -> list[Field]:
+    if not get_site(node):
+        return [("Relay", "for the workers behind NAT" * is_relay(node))]
+    endpoint, at = TUNNEL.read(relay).endpoints.get(node.id, "") if relay else "", TUNNEL.read(node).last_handshake_at
+    return [
+        ("Site", get_site(node)),
+        ("Relay", relay.name or relay.id if relay else "none"),
+        ("Public endpoint", endpoint if re.fullmatch(r"[0-9a-f.:\[\]]{1,64}", endpoint) else "unknown"),
+        ("Last handshake", format_timestamp(at) if at else "never"),
+    ]
+
+
+def format_node_details(node: Node, relay: Node | None = None) -> list[str]:
     from swarmbus.cli.formatting.spec_views import format_resource_fields  # noqa: PLC0415 - slow to import, because it loads the table of all service settings
 
     manager: list[Field] = []
@@ -158,6 +172,7 @@ def format_node_details(node: Node) -> list[str]:
             ("Last downtime", format_downtime(LAST_DOWNTIME.read(node))),
             ("Availability", node.spec.availability.value.capitalize()),
             ("Address", node.status.addr),
+            *_list_site_fields(node, relay),
             ("Manager", manager),
             (
                 "Platform",

@@ -35,6 +35,7 @@ from swarmbus.kit.messages.dns import (
     Question,
 )
 from swarmbus.kit.messages.routes import Backend, Route
+from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
 from swarmbus.kit.model.networking.port_policies import list_access_controls
 
 ZONE = ("swarm",)
@@ -84,6 +85,7 @@ class Zone:
             backends = [
                 backend for backend in route.backends if not (backend.draining or backend.is_canary or is_hidden)
             ]
+            backends = [each for each in backends if not is_namespace_address(each.via)]  # Omit tasks behind NAT.
             self._services.setdefault(service, {}).update((backend.task_id.lower(), backend) for backend in backends)
             for port in {str(route.published_port), route.port_name.lower()} - {""}:
                 self._ports[f"_{port}", f"_{route.protocol.value}", service] = backends

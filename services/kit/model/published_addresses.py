@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model.firewall.blocked_ports import BlockedPort
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, effective_port, is_tls
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode
@@ -101,10 +102,10 @@ def list_published_addresses(
 
 
 def choose_node(nodes: Sequence[Node], constraints: tuple[str, ...], preferred: Container[NodeId]) -> Node | None:
-    """Return a ready node that serves a port: a preferred one if possible, or else a manager."""
+    """Return a ready node that serves a port and isn't behind NAT: a preferred one if possible, or else a manager."""
     parsed = parse_constraints(constraints)
     ready = (each for each in nodes if each.status.state is NodeState.READY and each.status.addr)
-    serving = [each for each in ready if satisfies_all_constraints(each, parsed)]
+    serving = [each for each in ready if satisfies_all_constraints(each, parsed) and not get_site(each)]
     return min(serving, key=lambda each: (each.id not in preferred, each.manager_status is None), default=None)
 
 

@@ -18,8 +18,11 @@ import msgspec
 from swarmbus import VERSION
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
+from swarmbus.kit.model.networking.sites import SITE_LABEL, find_relay, get_site, is_reached_by_tunnel, supports_sites
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.typed_data.node_reports import TUNNEL, has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install, remote_repair
 from swarmbus.operations.provision.host_python import upload_python
@@ -35,6 +38,8 @@ from swarmbus.operations.ssh.tunnel import open_tunnel
 from swarmbus.operations.upgrade import cgroup_repair, discovery, remote_upgrade
 
 READY_TIMEOUT_S = 60.0
+SITE_S = 20.0
+HANDSHAKE_S = 40.0
 CHECK_INTERVAL_S = 0.5
 RESUMABLE = "interrupted: run the same command again to resume"
 _STATE_DIR = "SWARMBUS_STATE_DIR"
@@ -160,8 +165,9 @@ async def add_node(context: Context, target: str, role: Role, settings: Mapping[
         token = tokens.worker
     await asyncio.to_thread(_install_node, host, info, engine, report)
     new = NewNode(host, settings, role is Role.MANAGER, info.home == INSTALL_DIR, next(iter(reached), ""))
+    deferred: list[str] = []
     if not info.is_node:
-        await asyncio.to_thread(check_reachability, new, await context.client.nodes.list(), report)
+        await asyncio.to_thread(check_reachability, new, await context.client.nodes.list(), report, deferred.append)
     started = await asyncio.to_thread(_start_node, host, info, settings, join_settings, token, report)
     timeout_message = (
         f"node {started.node_id} is running but not ready: run `swarmctl why {started.node_id}` for details"
@@ -169,11 +175,41 @@ async def add_node(context: Context, target: str, role: Role, settings: Mapping[
     node = await wait_for_node(
         context, started.node_id, lambda it: it.status.state is NodeState.READY, READY_TIMEOUT_S, timeout_message
     )
-    if info.is_node:
+    if info.is_node and not get_site(node):
         new = new._replace(is_manager=node.role is Role.MANAGER, joined=node)
-        await asyncio.to_thread(check_reachability, new, nodes, report)
+        await asyncio.to_thread(check_reachability, new, nodes, report, deferred.append)
+    try:
+        deferred = await describe_site(context, node, nodes, is_expected=bool(deferred)) or deferred
+    except SwarmError as error:
+        deferred.append(f"warning: cannot check the tunnel to {node.name}: {error}")
+    for line in deferred:
+        report(line)
     context.output.on_interrupt = ""
     return node
+
+
+async def describe_site(context: Context, node: Node, nodes: Sequence[Node], *, is_expected: bool) -> list[str]:
+    """Wait for a worker's site and tunnel, and describe the outcome. Returns no lines if it gets no site."""
+
+    def is_settled(it: Node) -> bool:
+        return TUNNEL.read(it).is_in_site or TUNNEL.read(it).has_address_conflict
+
+    managers = [each for each in nodes if each.role is Role.MANAGER and has_capability(each, NodeCapability.SITES)]
+    with suppress(DeadlineExceeded):
+        if is_expected and managers:
+            node = await wait_for_node(
+                context, node.id, lambda it: SITE_LABEL in it.spec.annotations.labels, SITE_S, ""
+            )
+        if is_reached_by_tunnel(node) and any(map(supports_sites, managers)):
+            node = await wait_for_node(context, node.id, is_settled, HANDSHAKE_S, "")
+    if not get_site(node):
+        return []
+    relay, tunnel = find_relay(await context.client.nodes.list()), TUNNEL.read(node)
+    issues = [each for each in (await context.client.why(node.id)).issues if each.object_id == node.id]
+    lines = [line for each in issues for line in (f"warning: {each.text}", f"  hint: {each.remedy}")]
+    if relay and tunnel.last_handshake_at and relay.id not in tunnel.unreachable and not tunnel.has_address_conflict:
+        return [f"{node.name} is behind NAT; {relay.name} relays for it", *lines]
+    return lines or [f"warning: {node.name} is behind NAT, and has no tunnel yet: run `swarmctl why {node.id}`"]
 
 
 async def create_cluster(

@@ -21,6 +21,7 @@ from swarmbus.kit.bus.ports import HostPort, derive_node_ports, parse_address
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.networking.ip_addresses import is_loopback_host
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Protocol
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
@@ -111,8 +112,13 @@ class _Findings(NamedTuple):
     """The nodes that have probed the new host, and whether each probe certainly ran on that node's host."""
 
 
-def check_reachability(new: NewNode, nodes: Sequence[Node], report: Callable[[str], None]) -> None:
-    """Report the connections that don't work. Raises FailedPrecondition if the new node would be unable to join."""
+def check_reachability(
+    new: NewNode, nodes: Sequence[Node], report: Callable[[str], None], defer: Callable[[str], None] | None = None
+) -> None:
+    """Report the connections that don't work. Raises FailedPrecondition if the new node would be unable to join.
+
+    If a worker may be behind NAT, ``defer`` receives the lines that don't apply once it has a site.
+    """
     peers = _select_peers(new, nodes)
     if not peers:
         return
@@ -124,10 +130,12 @@ def check_reachability(new: NewNode, nodes: Sequence[Node], report: Callable[[st
         return
     is_fatal = new.joined is None and (_is_cut_off_from_leader(found, peers) or _cannot_join(new, found, peers))
     rerun = f"forward the ports to it and add `-- --advertise-remote-api PUBLIC:{new.listen.port}`, {_VPN}"
-    problems = [
-        *describe_blocked_paths(found.inbound, rerun if is_fatal else _SET_ADDRESS),
-        *describe_blocked_paths(found.outbound, _SET_ADDRESS),
-    ]
+    rerun = "add it as a worker, or " * new.is_manager + rerun
+    is_blocked = is_private_address(found.own.address) and any(x.port.purpose is Purpose.MESH for x in found.inbound)
+    may_get_site = not new.is_manager and (is_blocked or (not found.sources and _is_only_private(found.own, peers)))
+    report_inbound = defer if defer and may_get_site else report
+    inbound = list(describe_blocked_paths(found.inbound, rerun if is_fatal else _SET_ADDRESS))
+    problems = [*inbound, *describe_blocked_paths(found.outbound, _SET_ADDRESS)]
     if is_fatal:
         role = "manager" if new.is_manager else "worker"
         failure = FailedPrecondition(f"{new.host} cannot join as a {role}: {'; '.join(each.text for each in problems)}")
@@ -135,11 +143,12 @@ def check_reachability(new: NewNode, nodes: Sequence[Node], report: Callable[[st
             failure.add_note(hint)
         raise failure
     for problem in problems:
-        report(f"warning: {problem.text}")
+        write = report_inbound if problem in inbound else report
+        write(f"warning: {problem.text}")
         for line in (*problem.effects, *(f"hint: {hint}" for hint in problem.hints)):
-            report(f"  {line}")
+            write(f"  {line}")
     if not found.sources:
-        _report_unchecked(new, found.own, peers, report)
+        _report_unchecked(new, found.own, peers, report_inbound)
 
 
 def suggest_manager_fixes(nodes: Sequence[Node], *, is_manager: bool) -> Iterator[str]:
@@ -155,7 +164,9 @@ def suggest_manager_fixes(nodes: Sequence[Node], *, is_manager: bool) -> Iterato
 def _select_peers(new: NewNode, nodes: Sequence[Node]) -> list[Node]:
     """Return the other ready nodes, with the leader and the managers first. A loopback address has no path to check."""
     own_id = new.joined.id if new.joined else ""
-    ready = [each for each in nodes if each.status.state is NodeState.READY and each.id != own_id]
+    ready = [
+        each for each in nodes if each.status.state is NodeState.READY and each.id != own_id and not get_site(each)
+    ]
     remote = [each for each in ready if each.status.addr and not is_loopback_host(each.status.addr)]
     return sorted(remote, key=lambda each: (not _is_leader(each), each.manager_status is None))
 
@@ -262,9 +273,13 @@ def _report_unchecked(new: NewNode, own: Endpoint, peers: Sequence[Node], report
         f"cannot check that the other nodes can reach {own.address} on {ports}, because this computer has no working "
         "ssh login for them"
     )
-    if is_private_address(own.address) and not any(is_private_address(each.status.addr) for each in peers):
+    if _is_only_private(own, peers):
         report(f"warning: {own.name} has the private address {own.address}, unlike the other nodes")
         report(f"  hint: if it is behind NAT, {_SET_ADDRESS}")
+
+
+def _is_only_private(own: Endpoint, peers: Sequence[Node]) -> bool:
+    return is_private_address(own.address) and not any(is_private_address(each.status.addr) for each in peers)
 
 
 def _list_manager_ports(remote_port: int) -> list[NodePort]:

@@ -22,6 +22,7 @@ from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.issues import UNFINISHED_S
 from swarmbus.features.databases.core.member_issues import FAILOVER_S, REJOIN_S
 from swarmbus.features.databases.core.member_replacement import REPLACE_AFTER_S, RETRY_S
+from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.core.replication import REPORT_AGE_MAX_S
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.task_contract import (
@@ -41,8 +42,9 @@ from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.messages.task_reports import StatusResult
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.networking.sites import SITE_LABEL
 from swarmbus.kit.model.objects import Secret, Service, Task
-from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, Mount, SecretSpec, TaskSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Mount, NodeSpec, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
@@ -445,6 +447,43 @@ def test_member_is_replaced_when_its_node_stays_down(slot: int, database: Databa
     (issue,) = cluster.list_issues().values()
     assert f"swarmctl volume rm --node {node} {VOLUMES[slot]}" in issue.remedy
     assert volume_to_remove(cluster.state, RemoveLocalVolumeRequest(name=VOLUMES[slot], node=node))
+
+
+def set_site(cluster: Cluster, node: NodeId, site: str) -> None:
+    spec = NodeSpec(annotations=Annotations(labels={SITE_LABEL: site, "db": "true"}))
+    cluster.change_node(node, spec=spec)
+    cluster.advance_time(RETRY_S)
+
+
+def test_new_member_avoids_site_but_existing_member_stays() -> None:
+    cluster = Cluster()
+    set_site(cluster, home := cluster.add_host("home"), "attic")
+    cluster.lose_node(node := cluster.node_of(1))
+    cluster.advance_time(LONG_S)
+    assert cluster.node_of(1) == node
+    cluster.force_removal(node)
+    assert len(cluster.running(NAME)) == 2
+    assert "avoid nodes behind NAT" in cluster.list_issues()[""].text
+    set_site(cluster, home, "none")
+    member = cluster.member(1)
+    set_site(cluster, home, "attic")
+    assert (cluster.member(1).id, member.node_id) == (member.id, home)
+    cluster.lose_node(home)
+    cluster.advance_time(60)
+    cluster.return_node(home)
+    assert cluster.member(1).node_id == home
+
+
+def test_members_run_in_site_only_when_constraint_selects_it() -> None:
+    cluster = Cluster(None)
+    for name in ("h1", "h2", "h3"):
+        set_site(cluster, cluster.add_host(name), "attic")
+    with pytest.raises(FailedPrecondition, match="avoids those behind NAT: h1, h2, h3"):
+        check_high_availability(cluster.state.nodes.values(), replace(DATABASE, constraints=("node.id!=n1",)))
+    database = replace(DATABASE, constraints=("node.labels.db==true",))
+    check_high_availability(cluster.state.nodes.values(), database)
+    cluster.add_database(database)
+    assert {each.node_id for each in cluster.running(NAME)} == {"h1", "h2", "h3"}
 
 
 def test_member_is_replaced_when_spare_node_appears_later() -> None:

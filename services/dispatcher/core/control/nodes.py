@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -15,11 +16,13 @@ from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protect
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node, list_users_after_return
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
 from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task, with_task_state
-from swarmbus.kit.errors import FailedPrecondition, Unavailable, reject
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable, reject
 from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest, UpdateNodeRequest
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.sites import NO_SITE, SITE_LABEL
 from swarmbus.kit.model.objects import ManagerStatus, Node, get_stack_name
+from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.validation.validate import validate_node_spec
@@ -52,6 +55,7 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     node = find_node(view, request.node_id)
     check_version("node", node, request.version)
     reject(validate_node_spec(request.spec))
+    _check_site(node, request.spec)
     if node.backed_up_at is not None and request.spec.desired_role is Role.MANAGER:
         raise FailedPrecondition(f"cannot promote node {node.name or node.id}: first join its host to this cluster")
     if node.spec.desired_role is Role.WORKER and request.spec.desired_role is Role.MANAGER:
@@ -67,6 +71,24 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
         raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
     fresh = replace(node, spec=request.spec, manager_status=None)
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+
+
+def _check_site(node: Node, spec: NodeSpec) -> None:
+    """Reject an invalid site, and a manager in a site: Raft and the remote API don't use the tunnel."""
+    site, name = spec.annotations.labels.get(SITE_LABEL, NO_SITE), node.name or node.id
+    is_new = site != node.spec.annotations.labels.get(SITE_LABEL, NO_SITE)
+    if is_new and not re.fullmatch(r"[\w.:-]{1,64}", site, re.ASCII):
+        raise InvalidArgument.at("site", "must have 1 to 64 letters, digits, or the characters ._:-", site)
+    if site != NO_SITE and spec.desired_role is Role.MANAGER:
+        if node.spec.desired_role is Role.WORKER:
+            raise FailedPrecondition(
+                f"cannot promote node {name}: it is behind NAT, and every node must be able to connect to a manager. "
+                f"Promote another node, or make it reachable with a VPN and run `swarmctl node update --site none {name}`"
+            )
+        if is_new:
+            raise FailedPrecondition(
+                f"cannot give node {name} a site: a manager can't be behind NAT, so demote it first"
+            )
 
 
 def _check_lease_support(view: StoreView, node: Node) -> None:

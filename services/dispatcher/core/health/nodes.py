@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext, format_finding
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, describe_node_outage
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.health.remedies import suggest_directory_fix
+from swarmbus.dispatcher.core.health.sites import find_site_issues
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
 from swarmbus.dispatcher.core.local_volumes.problems import (
@@ -96,6 +97,7 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     if not is_node_down(node):
         yield from _find_disk_space_issues(context, node)
         yield from _find_forwarding_issues(context, node)
+        yield from find_site_issues(context, node)
 
 
 def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue]:

@@ -38,12 +38,14 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
 )
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.scheduler.site_avoidance import AVOIDS_SITES, list_avoided_nodes
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.issues import NearestMiss, PlacementFailure
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.remedy import Remedy, host_command, join_remedies, suggest, swarmctl
+from swarmbus.kit.model.workloads.constraints import SELECT_NODES_HINT
 from swarmbus.kit.state.view import get_node_name
 
 GIB = 1 << 30
@@ -99,6 +101,8 @@ class PlacementAnalyzer:
         if node_id is not None:
             row = fleet.row_of.get(node_id)
             rows = 0 if row is None else rows & (1 << row)
+        avoided = [] if node_id else [x for x in list_avoided_nodes(self._view, *key) if x in fleet.row_of]
+        rows &= ~sum(1 << fleet.row_of[each] for each in avoided)
         counts = count_rejections(fleet, group, rows)
         eligible_count = rows.bit_count() - sum(counts.values())
         matching = 0 if eligible_count else rows & _apply_other_filters(fleet, group, _OUTAGE_FILTERS)
@@ -123,6 +127,9 @@ class PlacementAnalyzer:
             )
             for reason in sorted(counts, key=rank_reason)
         )
+        if avoided:
+            remedy = suggest(SELECT_NODES_HINT)
+            rejections = (PlacementFailure(reason=AVOIDS_SITES, nodes=len(avoided), **remedy.fields), *rejections)
         if eligible_count:
             return PlacementResult(rejections=rejections, eligible_count=eligible_count)
         return PlacementResult(

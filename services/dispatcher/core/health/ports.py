@@ -12,6 +12,7 @@ from swarmbus.dispatcher.core.health.context import (
     get_service_issue_key,
     report_finding,
 )
+from swarmbus.dispatcher.core.health.sites import find_service_site_issues
 from swarmbus.dispatcher.core.health.slots import find_unserved_issue, list_volume_problems
 from swarmbus.dispatcher.core.health.suspects import (
     find_failing_peer,
@@ -33,7 +34,7 @@ from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import as_final
-from swarmbus.kit.model.status.remedy import Remedy, host_command, suggest
+from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.view import StoreView
@@ -207,6 +208,8 @@ def _find_gateway_issues(context: IssueContext, service: Service, *, is_failing_
                 " on that node",
             )
             issue = replace(issue, **remedy.fields, caused_by=get_service_issue_key(service))
+            if not is_refused and (site := next(find_service_site_issues(context, service), None)):
+                issue = replace(issue, **get_remedy(site).fields, caused_by=site.caused_by)
             # Without a probe or continuing errors, a client's failure may be resolved by now.
             is_unreachable = is_refused or is_failing_in_gateway
             yield replace(issue, severity=BAD, is_unavailable=True, may_be_starting=True) if is_unreachable else issue

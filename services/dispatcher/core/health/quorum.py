@@ -12,6 +12,7 @@ from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format
 from swarmbus.dispatcher.core.health.context import IssueContext, get_node_issue_key
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.store import Member
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -68,6 +69,7 @@ def suggest_new_manager(context: IssueContext) -> Remedy:
         node.id
         for node in context.state.nodes.values()
         if node.status.state is NodeState.READY and node.spec.desired_role is Role.WORKER and node.role is Role.WORKER
+        if not get_site(node)
     )
     if worker := min(workers, default=None):
         return suggest("add a manager with ", swarmctl("node promote", format_node_reference(context.view, worker)))

@@ -24,6 +24,7 @@ from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnos
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
+from swarmbus.dispatcher.core.health.sites import find_service_site_issues
 from swarmbus.dispatcher.core.health.slots import INSPECTED_TASKS_MAX, find_unserved_issue, list_volume_problems
 from swarmbus.dispatcher.core.health.suspects import find_crash_cause
 from swarmbus.dispatcher.core.health.task_reports import (
@@ -111,6 +112,7 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     for problem in find_scaling_problems(view, service, context.autoscaler, context.placements, context.now):
         issue = report_finding("service", service, problem.severity, problem.finding, problem.name)
         yield replace(issue, text=problem.text, caused_by=get_service_issue_key(service))
+    yield from find_service_site_issues(context, service)
     yield from find_firewall_issues(context, service)
     yield from find_certificate_issues(context, service)
     yield from find_volume_issues(context, problems)

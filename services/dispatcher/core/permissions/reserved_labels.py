@@ -23,6 +23,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking import engine_names
 from swarmbus.kit.model.networking.ingress import LABELS as INGRESS_PREFIX
+from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL
@@ -120,6 +121,8 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
         ),
         removable=True,
     ),
+    SITE_LABEL: ADMINS_ONLY,
+    RELAY_LABEL: ADMINS_ONLY,
     # A task can already read the secrets that its variables use.
     SECRET_VARIABLES_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # Like a health check, the command runs only in tasks of the spec that has it.

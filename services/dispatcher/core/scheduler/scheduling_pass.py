@@ -30,6 +30,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, S
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.scheduler.site_avoidance import AVOIDS_SITES, list_avoided_nodes
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     IDLE_REASON,
     PENDING,
@@ -159,6 +160,7 @@ class SchedulingPass:
         within = ~self._scheduler.evictions.nodes_held_for_higher_priority(group.priority)
         if tasks:
             within &= ~_to_bits(self._scheduler, list_reserved_nodes(self._view, tasks[0]))
+            within &= ~_to_bits(self._scheduler, list_avoided_nodes(self._view, *group.key))
         placements = self._place_tasks(group, tasks, within) if tasks else []
         self._left -= GROUP_WORK + len(placements)
         if len(placements) >= TASKS_PER_TURN:
@@ -173,9 +175,7 @@ class SchedulingPass:
                 IndependentTaskWrites(key=group.key, puts=puts, is_placing=not group.has_individual_assignments)
             )
         if len(placements) < len(tasks):
-            self._pending_reasons[cls] = format_unschedulable_message(
-                count_rejections(self._scheduler.fleet, group), group
-            )
+            self._pending_reasons[cls] = self._explain_pending(group)
         if cls in self._pending_reasons:
             self._scheduler.queue.mark_blocked(group)
             self._incomplete_groups.append(group)
@@ -185,6 +185,10 @@ class SchedulingPass:
             self._scheduler.queue.remove(group.key)
             return False
         return True
+
+    def _explain_pending(self, group: SchedulingGroup) -> str:
+        more = [AVOIDS_SITES] if list_avoided_nodes(self._view, *group.key) else []
+        return format_unschedulable_message(count_rejections(self._scheduler.fleet, group), group, *more)
 
     def _place_tasks(self, group: SchedulingGroup, tasks: Sequence[Task], within: Bits) -> Sequence[Placement]:
         """Place tasks in order. A service that wakes prefers its last node, which already has its image."""
@@ -240,7 +244,7 @@ class SchedulingPass:
             self._schedule_reason_refresh(later)
             return
         for groups in self._scheduler.queue.iter_blocked_groups():
-            reason = format_unschedulable_message(count_rejections(self._scheduler.fleet, groups[0]), groups[0])
+            reason = self._explain_pending(groups[0])
             for group in groups:
                 yield from self._record_pending_reason(group, reason)
 

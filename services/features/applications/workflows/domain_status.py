@@ -11,6 +11,7 @@ from typing import Final, Literal
 
 from swarmbus.features.applications.workflows.domains import fetch_site
 from swarmbus.kit.model.networking.ingress import ANY, get_certificate_hostnames, get_effective_ports, is_tls
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import choose_node
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
@@ -51,7 +52,7 @@ async def list_domains(context: Context, app: str, *, awaited: Collection[str] =
     node = choose_node(nodes, get_effective_ports(site.spec)[-1].ingress.nodes, public)
     target = public.get(node.id, node.status.addr) if node else ""
     own, *resolved = await asyncio.gather(*map(resolve_host, (target, *states)))
-    known = {*(own or ()), *(each.status.addr for each in nodes)}
+    known = {*(own or ()), *(each.status.addr for each in nodes if not get_site(each))}
     return [
         DomainStatus(
             name=host,

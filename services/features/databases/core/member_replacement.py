@@ -23,6 +23,7 @@ from swarmbus.dispatcher.core.leases.stored import find_lease_holder
 from swarmbus.dispatcher.core.local_volumes.affinity import get_or_build_copy, is_pinning_enabled
 from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.scheduler.site_avoidance import list_avoided_nodes
 from swarmbus.dispatcher.core.tasks.lifecycle import has_run, is_task_active, is_task_running
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.service_keys import ORIGIN
@@ -112,6 +113,7 @@ class MemberReplacementLoop:
         """Return a node that the scheduler accepts, and that is known to have no copy of the volume."""
         pinned = (view.find_pinned_volume(VolumeKey(engine="", name=each)) for each in self._volumes[server.id])
         taken = {each.node_id for each in (*copies, *pinned) if each is not None}
+        taken.update(list_avoided_nodes(view, server.id, server.spec_version))
         free = [each for each in view.nodes if each not in taken and self._pinning.has_report_from(each)]
         placements = PlacementAnalyzer(view)
         for node_id in sorted(free, key=lambda each: (len(view.tasks_of_node(each)), each)):

@@ -10,12 +10,18 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState, Role
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.constraints import (
+    SELECT_NODES_HINT,
+    parse_constraints,
+    satisfies_all_constraints,
+    selects_nodes,
+)
 
 MANAGERS_MIN: Final = 3
 """With fewer managers, the loss of one host can cost the quorum, without which there is no failover."""
@@ -91,6 +97,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
     managers = [each for each in current if each.role is Role.MANAGER]
     if (missing := MANAGERS_MIN - len(managers)) > 0:
         workers = [each for each in current if each.role is not Role.MANAGER and each.status.state is NodeState.READY]
+        workers = [each for each in workers if not get_site(each)]
         steps = [f"run `swarmctl node promote {_join_names(workers[:missing], ' ')}`"] if workers else []
         if missing > len(workers):
             steps.append(
@@ -116,6 +123,10 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
             f"use constraints that match {MEMBERS} nodes, and no --node; `db update --constraint ''` removes them all"
         )
         raise _build_error(database, reason, hint)
+    avoided = [] if selects_nodes(constraints) else list(filter(get_site, eligible))
+    if len(eligible) - len(avoided) < MEMBERS:
+        reason = f"it needs {MEMBERS} nodes, and by default avoids those behind NAT: {_join_names(avoided, ', ')}"
+        raise _build_error(database, reason, SELECT_NODES_HINT)
 
 
 def _join_names(nodes: Sequence[Node], separator: str) -> str:

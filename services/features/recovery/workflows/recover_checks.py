@@ -21,6 +21,7 @@ from swarmbus.features.releases.interface.rollout import check_port_once
 from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.model.networking.ingress import WILDCARD, is_tls
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.port_responses import GUESS_TIMEOUT_S, RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, list_published_addresses
@@ -172,7 +173,9 @@ class _ServiceCheck:
         if not path:
             return HttpResult(path, detail="the service has no running task", is_conclusive=False)
         if (host := _find_gateway_host(address, self._nodes)) is None:
-            return HttpResult(path, detail="no node serves the port")
+            is_certain = not any(map(get_site, self._nodes))
+            detail = "no node serves the port" + ", unless it is behind NAT" * (not is_certain)
+            return HttpResult(path, detail=detail, is_conclusive=is_certain)
         result = await request_site(host, address, _get_public_path(address, path))
         if not result.status and (ingress.allow or ingress.proxy_from or address.is_local):
             return HttpResult(path, detail="the port accepts only certain clients", is_conclusive=False)

@@ -17,6 +17,7 @@ from swarmbus.kit.model.firewall.report import (
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.served_ports import list_served_ports
+from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus, Service
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, NodeState, Protocol, PublishMode
@@ -114,7 +115,9 @@ class NodeFirewalls:
         if port.publish_mode is PublishMode.HOST or has_own_address:
             return False
         excluded = {node.id for nodes in blocking for node in nodes}
-        others = [each for each in self._ready if each.id not in excluded and not _is_on_loopback(each)]
+        others = [
+            each for each in self._ready if each.id not in excluded and not (_is_on_loopback(each) or get_site(each))
+        ]
         return any(_select_serving(others, spec, port, None))
 
     def _group_by_block(
@@ -210,4 +213,6 @@ def _select_serving(
     if is_host_mode and task_nodes is not None:
         return (each for each in nodes if each.id in task_nodes)
     constraints = parse_constraints(spec.task.placement.constraints if is_host_mode else port.ingress.nodes)
+    if not (is_host_mode or constraints or port.ingress.addresses):
+        return (each for each in nodes if not get_site(each))  # Requests reach a site through the tunnel.
     return (each for each in nodes if not constraints or satisfies_all_constraints(each, constraints))

@@ -72,6 +72,10 @@ class TunnelReport(Value, frozen=True, kw_only=True):
     endpoints: dict[str, str] = {}
     """From the relay: the public ``host:port`` of each node in a site."""
 
+    @property
+    def is_in_site(self) -> bool:
+        return bool(self.last_handshake_at or self.unreachable)
+
 
 class HostVolumeReport(Value, frozen=True, kw_only=True):
     volumes: tuple[VolumeKey, ...] = ()

@@ -20,6 +20,7 @@ NODE_LABELS = "node.labels."
 ENGINE_LABELS = "engine.labels."
 KEYS = ("node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch")
 """The valid keys other than node labels and engine labels."""
+SELECT_NODES_HINT = "add a reachable node, or label the nodes to use and set a constraint such as node.labels.db==true"
 
 _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE)
 _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
@@ -64,6 +65,12 @@ def is_known_key(key: str) -> bool:
     return lowered in KEYS or any(
         lowered.startswith(family) and len(key) > len(family) for family in (NODE_LABELS, ENGINE_LABELS)
     )
+
+
+def selects_nodes(texts: Iterable[str]) -> bool:
+    """Return whether constraints name their nodes, directly or by a node label."""
+    keys = (each.key.lower() for each in parse_constraints(texts) if each.operator is Operator.EQUAL)
+    return any(key.startswith(("node.id", "node.hostname", "node.ip", NODE_LABELS)) for key in keys)
 
 
 def satisfies_all_constraints(node: Node, constraints: Iterable[Constraint]) -> bool:

@@ -107,7 +107,7 @@ def count_rejections(fleet: NodeIndex, group: SchedulingGroup, within: Bits = AL
     return counts
 
 
-def format_unschedulable_message(counts: Mapping[NodeRejectionReason, int], group: SchedulingGroup) -> str:
+def format_unschedulable_message(counts: Mapping[NodeRejectionReason, int], group: SchedulingGroup, *more: str) -> str:
     ranked = sorted(counts, key=lambda reason: (-counts[reason], REASONS.index(reason)))
-    reasons = "; ".join(reason.format_message(counts[reason], group) for reason in ranked)
+    reasons = "; ".join((*more, *(reason.format_message(counts[reason], group) for reason in ranked)))
     return format_reason(Reason(code=ReasonCode.NO_SUITABLE_NODE, detail=reasons))
