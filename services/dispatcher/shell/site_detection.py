@@ -7,24 +7,30 @@ import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from swarmbus.dispatcher.core.routing.sites import SiteLoop, needs_site_probe
+from swarmbus.dispatcher.core.routing.sites import SiteLoop, count_probe_attempts, needs_site_probe
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.validation.validate import PORT_MAX
+from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.view import StoreView
 
-ATTEMPTS, RETRY_S, CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S = 3, 1.0, 2.0, 10.0
+RETRY_S, CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S = 1.0, 2.0, 10.0
 _VALIDITY_ERRORS = frozenset({9, 10})
 """OpenSSL's codes for a certificate that isn't valid yet, or has expired."""
 
 
 class SiteDetector:
     def __init__(
-        self, state: StoreView, sites: SiteLoop, owner: TaskOwner, enqueue: Callable[[Sequence[NodeId]], None]
+        self,
+        state: StoreView,
+        clock: Clock,
+        sites: SiteLoop,
+        owner: TaskOwner,
+        enqueue: Callable[[Sequence[NodeId]], None],
     ) -> None:
-        self._state, self._sites, self._owner, self._enqueue = state, sites, owner, enqueue
+        self._state, self._clock, self._sites, self._owner, self._enqueue = state, clock, sites, owner, enqueue
         self._mesh_ports: dict[NodeId, list[int]] = {}
         self._probes: dict[NodeId, tuple[tuple[str, int], asyncio.Task[None]]] = {}
         """Each node's running or finished probe, with its target."""
@@ -65,7 +71,7 @@ class SiteDetector:
             self._probes.pop(node)[1].cancel()
 
     async def _probe(self, node: Node, port: int) -> None:
-        for _ in range(ATTEMPTS):
+        for _ in range(count_probe_attempts(node, self._clock.wall())):
             cluster = self._state.cluster
             if cluster is None or not await is_gateway_unreachable(node, port, cluster.root_ca.ca_cert):
                 return

@@ -117,7 +117,7 @@ class LeaderTerm:
         self.statuses = TaskStatusLoop(node_id)
         self.presence = NodeStatusLoop()
         self.roles, sites = NodeRoleLoop(), SiteLoop()
-        self._site_detector = SiteDetector(state, sites, self._tasks, partial(self._enqueue_keys, sites))
+        self._site_detector = SiteDetector(state, runtime.clock, sites, self._tasks, partial(self._enqueue_keys, sites))
         loops = create_control_loops(
             lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles, sites)
         )

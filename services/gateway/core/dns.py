@@ -85,7 +85,7 @@ class Zone:
             backends = [
                 backend for backend in route.backends if not (backend.draining or backend.is_canary or is_hidden)
             ]
-            backends = [each for each in backends if not is_namespace_address(each.via)]  # Omit tasks behind NAT.
+            backends = [each for each in backends if not is_namespace_address(each.via, each.node_id)]  # Behind NAT.
             self._services.setdefault(service, {}).update((backend.task_id.lower(), backend) for backend in backends)
             for port in {str(route.published_port), route.port_name.lower()} - {""}:
                 self._ports[f"_{port}", f"_{route.protocol.value}", service] = backends

@@ -261,7 +261,11 @@ def list_discoverable_backends(route: Route) -> Sequence[Backend]:
     task behind NAT, whose address is private.
     """
     backends = () if route.ingress.slot or route.ingress.task_socket else route.backends
-    return [each for each in backends if not (each.draining or each.is_canary or is_namespace_address(each.via))]
+    return [
+        each
+        for each in backends
+        if not (each.draining or each.is_canary or is_namespace_address(each.via, each.node_id))
+    ]
 
 
 def format_backend_address(backend: Backend) -> str:

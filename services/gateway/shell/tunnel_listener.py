@@ -24,7 +24,7 @@ class TunnelListener:
     def learn_address(self, routes: Iterable[Route]) -> bool:
         """Return whether these routes reach a local task through the tunnel."""
         own = (each.via for route in routes for each in route.backends if each.node_id == self._node_id)
-        self.address = next(filter(is_namespace_address, own), "")
+        self.address = next((via for via in own if is_namespace_address(via, self._node_id)), "")
         return bool(self.address)
 
     def read_name(self) -> str:

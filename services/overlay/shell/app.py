@@ -143,7 +143,7 @@ class OverlayApp:
 
     async def _keeps_serving_sites(self) -> bool:
         """Return whether the tunnel carries the routing mesh, and the data plane outlives this process."""
-        if SITE_TUNNEL not in self._held.routes.values():
+        if not self._held.is_behind_nat and SITE_TUNNEL not in self._held.routes.values():
             return False
         shutdown = await self._runtime.node.get_shutdown()
         return shutdown is None or shutdown.back_within_s > 0

@@ -18,7 +18,6 @@ from typing import Any, Self, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.routing.forwarded_ports import overlay_namespace_address
 from swarmbus.kit.messages.overlay import (
     JoinedNetwork,
     JoinNetworks,
@@ -30,6 +29,7 @@ from swarmbus.kit.messages.overlay import (
     SubnetPlan,
 )
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.objects import NetworkAddresses
 from swarmbus.overlay.core.kernel_state import KernelState, diff_kernel_states
 from swarmbus.overlay.core.known_networks import KnownNetworks

@@ -112,7 +112,7 @@ def test_manager_in_site_or_invalid_site_is_rejected(node: Node, site: str, mess
         promote(site)
 
 
-@pytest.mark.parametrize(("via", "is_listed"), [("240.1.2.3:4240", False), ("10.0.0.1:4240", True)])
+@pytest.mark.parametrize(("via", "is_listed"), [("242.57.140.19:4240", False), ("10.0.0.1:4240", True)])
 def test_discovery_omits_tasks_in_site(via: str, is_listed: bool) -> None:
     backend = Backend(task_id="t", node_id="n", addr="10.0.0.1", port=20001, via=via)
     route = Route(service_id="s", service_name="web", published_port=80, backends=(backend,))

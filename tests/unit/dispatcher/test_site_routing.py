@@ -7,11 +7,12 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.routing.forwarded_ports import overlay_namespace_address as address_of
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.routing.sites import RELAY_GRACE_S, SiteLoop
+from swarmbus.dispatcher.core.routing.sites import RELAY_GRACE_S, SiteLoop, count_probe_attempts
+from swarmbus.features.recovery.core.plan_placement import inherit_labels
 from swarmbus.kit.messages.overlay import WatchOverlays
 from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
+from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address as address_of
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL, find_relay, get_site
 from swarmbus.kit.model.objects import NodeStatus
 from swarmbus.kit.model.specs import Annotations, NodeSpec
@@ -97,7 +98,6 @@ def test_worker_uses_relay_only_for_other_sites():
     peers = {"m1": "m1", "m2": "m2", "a2": "a2", "b1": "m1"}
     assert state.allowed == {address_of(node): key_of(peer) for node, peer in peers.items()}
     assert state.routes == {address_of(node): TUNNEL if node == "a2" else SITE_TUNNEL for node in peers}
-    assert all(map(is_namespace_address, state.routes))
     assert key_of("b1") not in state.ends
 
 
@@ -170,3 +170,27 @@ def test_report_names_colliding_namespace_address():
     assert not SiteHealth("a1").build_report(table, {}, 4245).has_address_conflict
     table.apply(replace(table.export_table(), full=False, nodes=(replace(table.nodes["b1"], room=address_of("a1")),)))
     assert SiteHealth("a1").build_report(table, {}, 4245).has_address_conflict
+
+
+def test_host_address_in_namespace_range_is_not_tunneled():
+    assert is_namespace_address("241.132.72.214:4240", "a1")  # Every release must derive the same address.
+    assert not is_namespace_address("240.0.0.7:4240", "a1")
+
+
+def test_established_worker_gets_no_site_from_short_outage():
+    node = Cluster().view.nodes["a1"]
+    assert [count_probe_attempts(node, node.meta.created_at + age) for age in (30, 3600)] == [3, 100]
+
+
+def test_older_worker_keeps_direct_path_despite_site():
+    cluster = Cluster()
+    cluster.write(create(replace(build_node("w1", {SITE_LABEL: "w"}), description=a_node("w1").description)))
+    endpoint = WatchOverlays(public_key=key_of("w1"), port=4245, tunnel="wireguard")
+    cluster.builder.set_tunnel_endpoint(cluster.view, "w1", endpoint)
+    assert cluster.kernel("a1").allowed[address_of("w1")] == key_of("w1")
+
+
+def test_recovered_node_inherits_neither_site_nor_relay():
+    lost = [build_node("a1", {SITE_LABEL: "a", "disk": "ssd"}), build_node("m1", {RELAY_LABEL: "true"})]
+    (node,), _ = inherit_labels([], lost, [build_node("w1")])
+    assert node.spec.annotations.labels == {"disk": "ssd"}

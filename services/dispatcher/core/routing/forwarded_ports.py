@@ -11,25 +11,16 @@ from __future__ import annotations
 
 import hashlib
 from functools import lru_cache
-from ipaddress import ip_network
 
-from swarmbus.kit.messages.overlay import NAMESPACE_ADDRESS_RANGE
-from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.state.view import StoreView
 
-_NAMESPACE_SUBNET = ip_network(NAMESPACE_ADDRESS_RANGE)
 FORWARDED_PORTS = range(1024, 32768)
 """The range of forwarded port numbers. It excludes the kernel's ephemeral ports."""
-
-
-@lru_cache(1 << 12)
-def overlay_namespace_address(node: NodeId) -> str:
-    """Return the address of a node's overlay namespace. It is never the first address, which denotes the subnet."""
-    return str(_NAMESPACE_SUBNET[1 + _hash_to_int("room", node) % (_NAMESPACE_SUBNET.num_addresses - 2)])
 
 
 def get_forwarded_port(view: StoreView, task: Task, port: PortConfig) -> int:

@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeVar
 
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.routing.canary_traffic import find_canary_tasks, has_gateway_port
-from swarmbus.dispatcher.core.routing.forwarded_ports import get_task_forwarded_ports, overlay_namespace_address
+from swarmbus.dispatcher.core.routing.forwarded_ports import get_task_forwarded_ports
 from swarmbus.dispatcher.core.routing.single_backends import list_single_backend
 from swarmbus.dispatcher.core.routing.slot_dns_names import SlotDnsNames, is_task_on_live_node
 from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks, list_changed_holds
@@ -37,6 +37,7 @@ from swarmbus.kit.messages.overlay import (
 )
 from swarmbus.kit.model.data_mounts import expand_slot_hostname
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.networking.sites import SiteIndex, get_site, is_relay, supports_sites
 from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task
@@ -289,7 +290,7 @@ class OverlayTableBuilder:
         networks = self.get_node_networks(node_id)
         if not networks:
             return None
-        site, is_member = get_site(node), node_id in self._gateway_network_nodes
+        site, is_member = self._site_index.sites.get(node_id, ""), node_id in self._gateway_network_nodes
         row = OverlayNode(
             id=node_id,
             public_key=tunnel_endpoint.public_key,
@@ -298,8 +299,7 @@ class OverlayTableBuilder:
             plain_port=0 if site or _is_overlay_encrypted(view.cluster) else tunnel_endpoint.plain_port,
             room=overlay_namespace_address(node_id) if is_member else "",
             is_namespace_unencrypted=_is_gateway_network_unencrypted(view),
-            is_mesh_only=is_member
-            and (node_id in self._site_index.sites or not _has_kernel_path(view, tunnel_endpoint)),
+            is_mesh_only=is_member and (bool(site) or not _has_kernel_path(view, tunnel_endpoint)),
             site=site,
             is_relay=is_relay(node),
         )
@@ -329,7 +329,7 @@ class OverlayTableBuilder:
             port=0,
             room=overlay_namespace_address(node.id),
             is_mesh_only=node.id in self._site_index.sites,
-            site=get_site(node),
+            site=self._site_index.sites.get(node.id, ""),
             is_relay=is_relay(node),
         )
         return _OverlayTableEntry(frozenset((GATEWAY_NETWORK,)), row)

@@ -30,7 +30,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_comple
 from swarmbus.dispatcher.core.routing.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.routing.addresses import is_routable_address
 from swarmbus.dispatcher.core.routing.canary_traffic import CanaryTasks, find_canary_tasks
-from swarmbus.dispatcher.core.routing.forwarded_ports import get_forwarded_port, overlay_namespace_address
+from swarmbus.dispatcher.core.routing.forwarded_ports import get_forwarded_port
 from swarmbus.dispatcher.core.routing.reserved_routes import build_reserved_routes
 from swarmbus.dispatcher.core.routing.route_policies import (
     find_version_port,
@@ -49,6 +49,7 @@ from swarmbus.kit.model import objects
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import get_wake_timeout_s
+from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
 from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS
 from swarmbus.kit.model.networking.sites import is_reached_by_tunnel

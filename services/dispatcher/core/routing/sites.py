@@ -24,6 +24,7 @@ from swarmbus.kit.state.tables import Table
 
 RELAY_GRACE_S = 8.0
 """How long a relay can be without a session. A new leader would take much longer to mark the previous one as down."""
+_NEW_NODE_S = 600.0
 _RELAY = "relay"
 
 
@@ -32,6 +33,11 @@ def needs_site_probe(node: Node, observed: str) -> bool:
     is_worker = Role.MANAGER not in {node.role, node.spec.desired_role}
     is_elsewhere = is_routable_address(observed) and node.status.addr not in {"", observed}
     return is_worker and is_elsewhere and SITE_LABEL not in node.spec.annotations.labels
+
+
+def count_probe_attempts(node: Node, now: float) -> int:
+    """A site is permanent, so a worker that may have been reachable must outlast a fault such as a VPN's restart."""
+    return 3 if now < node.meta.created_at + _NEW_NODE_S else 100
 
 
 class SiteLoop:

@@ -25,6 +25,7 @@ from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
+from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import Availability
@@ -213,6 +214,7 @@ def inherit_labels(
         (key, value, by_hostname.get(old.description.hostname, turn % len(nodes)), old.name)
         for turn, old in enumerate(lost)
         for key, value in sorted(old.spec.annotations.labels.items())
+        if key not in {SITE_LABEL, RELAY_LABEL}  # They describe the lost host's network.
     ]
     for key, value, index, origin in sorted(labels, key=lambda each: (NODE_LABELS + each[0], each[1]) not in required):
         node = nodes[index]

@@ -214,7 +214,10 @@ class BackendDialer(ABC):
     def time_out(self) -> None:
         target = self._target
         assert target is not None, "an attempt has a task"
-        if is_namespace_address(target.via) and self._connections.loop.now < self._dialed_at + SITE_TIMEOUT_S:
+        if (
+            is_namespace_address(target.via, target.node_id)
+            and self._connections.loop.now < self._dialed_at + SITE_TIMEOUT_S
+        ):
             self._connections.start_connect_timeout(self)
             return
         if target.via:
@@ -391,7 +394,7 @@ class BackendDialer(ABC):
     @staticmethod
     def _failure_reason(target: BackendTarget, *, timed_out: bool, is_refused: bool) -> str:
         if target.via and not is_refused:
-            place = "behind NAT" if is_namespace_address(target.via) else f"at {target.via}"
+            place = "behind NAT" if is_namespace_address(target.via, target.node_id) else f"at {target.via}"
             return f"no task is reachable through its node's gateway {place}"
         return (
             f"no task responds: {'timed out connecting to' if timed_out else 'nothing is listening on'} "

@@ -55,7 +55,7 @@ class RelayHeader(NamedTuple):
 class GatewayMesh:
     """This node's TLS identity and its connections to other gateways."""
 
-    def __init__(self, shared: SharedWorkerResources, create_socket: Callable[[str], socket.socket]) -> None:
+    def __init__(self, shared: SharedWorkerResources, create_socket: Callable[[str, str], socket.socket]) -> None:
         self.create_socket = create_socket
         self._shared = shared
         self._identity: MeshIdentity | None = None

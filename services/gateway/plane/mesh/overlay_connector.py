@@ -70,9 +70,9 @@ class OverlayConnector:
             self.track_connection(target, sock)
         return sock
 
-    def create_socket(self, host: str) -> socket.socket:
+    def create_socket(self, host: str, node: str) -> socket.socket:
         """Return a socket that can reach a host, or another node's overlay namespace. Raises OSError."""
-        if not is_namespace_address(host):
+        if not is_namespace_address(host, node):
             return new_socket(host)
         return self._spare.pop() if self._spare else self._create_namespace_sockets(host)
 

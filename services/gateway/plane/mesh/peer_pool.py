@@ -40,7 +40,7 @@ PROBE_INTERVAL_S = 1.0
 
 
 class MeshTransport(Protocol):
-    create_socket: Callable[[str], socket.socket]
+    create_socket: Callable[[str, str], socket.socket]
 
     def start_client_tls(self, sock: socket.socket, target: BackendTarget) -> FramedTlsSocket:
         """Start TLS with the gateway of a task's node. Raises OSError on failure."""
@@ -253,14 +253,14 @@ class ConnectAttempt:
         self._target = target
         self._sock: socket.socket | FramedTlsSocket | None = None
         self._since = loop.now
-        timeout_s = SITE_TIMEOUT_S if is_namespace_address(target.via) else CONNECT_TIMEOUT_S
+        timeout_s = SITE_TIMEOUT_S if is_namespace_address(target.via, target.node_id) else CONNECT_TIMEOUT_S
         self._timer = loop.call_later(timeout_s, self._on_timeout)
 
     def start(self) -> None:
         """Start connecting. The result is reported in a later event loop iteration."""
         host, _, port = self._target.via.rpartition(":")
         try:
-            self._sock = self._transport.create_socket(host.strip("[]"))
+            self._sock = self._transport.create_socket(host.strip("[]"), self._target.node_id)
             enable_keepalive(self._sock)
             code = self._sock.connect_ex((host.strip("[]"), int(port)))
             if code not in {0, errno.EINPROGRESS}:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 
 
@@ -19,6 +20,15 @@ def is_loopback_host(host: str) -> bool:
         return host.lower() == "localhost"
 
 
-def is_namespace_address(address: str) -> bool:
-    """Return whether an IP address, with or without a port, is that of a node's overlay namespace (240.0.0.0/5)."""
-    return address.startswith(("240.", "241.", "242.", "243.", "244.", "245.", "246.", "247."))
+@lru_cache(1 << 13)
+def overlay_namespace_address(node: str) -> str:
+    """Return the address of a node's overlay namespace. It is in 240.0.0.0/5, and never the first or the last one."""
+    from hashlib import sha256  # noqa: PLC0415 - most processes never need it
+
+    number = int.from_bytes(sha256(f"room/{node}".encode()).digest()[:8], "big")
+    return str(ip_address("240.0.0.1") + number % ((1 << 27) - 2))
+
+
+def is_namespace_address(via: str, node: str) -> bool:
+    """Return whether a ``host:port`` is in a node's overlay namespace. Some networks use that range for hosts."""
+    return via.startswith("24") and via.partition(":")[0] == overlay_namespace_address(node)
