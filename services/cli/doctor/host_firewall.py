@@ -51,7 +51,7 @@ async def check_host_firewall(
     keys, tunnel = [f"{each}/tcp" for each in numbers], await _fetch_tunnel(settings, bus)
     if tunnel.is_in_site:
         keys, published = [], published[ingress_count:]  # Requests arrive through the tunnel, which this node opens.
-    elif tunnel.port:
+    elif tunnel.port and numbers:
         keys.append(f"{tunnel.port}/udp")
     cluster = find_blocked_host_ports(report, address, _to_spec(keys))
     return list(describe_blocked_ports(list(dict.fromkeys(published)), cluster))
@@ -83,8 +83,7 @@ def _to_spec(keys: Iterable[str], plane: DataPlane = DataPlane.USERLAND) -> Serv
 async def _fetch_tunnel(settings: NodeSettings, bus: Bus) -> TunnelReport:
     with suppress(SwarmError):
         connection = await bus.dial(LocalAddress(path=str(settings.run_dir / "overlay.sock")))
-        if (status := await connection.call(overlay.STATUS, Empty())).peers or status.nodes:
-            return status.report
+        return (await connection.call(overlay.STATUS, Empty())).report
     return TunnelReport()
 
 

@@ -14,7 +14,9 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.sites import SITE_LABEL
 from swarmbus.kit.model.objects import EngineDescription, ManagerStatus, Node, NodeDescription, NodeStatus
+from swarmbus.kit.model.specs import Annotations, NodeSpec
 from swarmbus.kit.model.states import NodeState
 from swarmbus.operations.provision.reachability import NewNode, check_reachability
 from swarmbus.operations.provision.remote_host import RemoteHost
@@ -121,6 +123,19 @@ def test_external_firewall_or_nat_is_reported_and_blocks_only_manager(hosts: Hos
     ) as error:
         hosts.check(is_manager=True)
     assert "--advertise-remote-api PUBLIC:4242" in error.value.__notes__[1]
+
+
+def test_warning_waits_for_site_detection_and_sites_are_not_probed(hosts: Hosts) -> None:
+    spec = NodeSpec(annotations=Annotations(labels={SITE_LABEL: "attic"}))
+    nodes = [LEADER, Node(id=NodeId("w"), spec=spec, status=replace(LEADER.status, addr="10.77.0.9"))]
+    new = NewNode(RemoteHost("m2"), {}, is_manager=False, is_root=True, manager=LEADER.remote_addr)
+    lines, deferred = list[str](), list[str]()
+    check_reachability(new, nodes, lines.append, deferred.append)
+    assert not deferred
+    hosts.filter(1, "tcp dport 4240 drop", "ingress")
+    check_reachability(new, nodes, lines.append, deferred.append)
+    assert set(lines) == {"checking the connections between the nodes"}
+    assert "m1 cannot reach m2" in deferred[0]
 
 
 def test_advertised_address_of_another_host_is_reported(hosts: Hosts) -> None:

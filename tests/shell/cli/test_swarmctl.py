@@ -205,14 +205,6 @@ def test_node_subcommands_list_update_inspect_and_remove_nodes(served: ControlSe
     assert main(["node", "rm", "-f", "beta"]) == 0
 
 
-def test_node_update_sets_and_clears_site(served: ControlServer, capsys: Text) -> None:
-    for site, shown in (("attic", (True, True)), ("none", (True, False)), ("auto", (False, False))):
-        assert main(["node", "update", "beta", "--site", site]) == 0
-        assert main(["node", "inspect", "beta"]) == 0
-        out = capsys.readouterr().out
-        assert ("swarmbus.site=" in out, "Last handshake" in out) == shown
-
-
 def test_node_drain_waits_until_node_is_empty(served: ControlServer, capsys: Text) -> None:
     create("web", "-q", "--replicas", "2")
     (task,) = (task for task in served.state.tasks.values() if task.node_id == served.node)

@@ -385,3 +385,11 @@ def test_non_utf8_argument_is_rejected_and_quoted_in_error(served: ControlServer
     assert main(["service", "create", "--name", "x", "-d", "--env", "A=caf\udce9", "redis:7"]) == CommandExitCode.USAGE
     assert r"'A=caf\xe9' is not UTF-8" in capsys.readouterr().err
     assert not served.state.services
+
+
+def test_node_update_sets_and_clears_site(served: ControlServer, capsys: Text) -> None:
+    for site, expected in (("attic", (True, True)), ("none", (True, False)), ("auto", (False, False))):
+        assert main(["node", "update", "beta", "--site", site]) == 0
+        assert main(["node", "inspect", "beta"]) == 0
+        out = capsys.readouterr().out
+        assert ("swarmbus.site=" in out, "Last handshake" in out) == expected

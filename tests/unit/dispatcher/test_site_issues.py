@@ -127,11 +127,11 @@ def test_site_is_not_entry_point_for_clients() -> None:
     assert not blocked.is_served_elsewhere
 
 
-@pytest.mark.parametrize(("endpoint", "shown"), [("198.51.100.2:7", "198.51.100.2:7"), ("\x1b[2J", "unknown")])
-def test_inspect_shows_site_and_only_valid_endpoint(endpoint: str, shown: str) -> None:
+@pytest.mark.parametrize(("endpoint", "expected"), [("198.51.100.2:7", "198.51.100.2:7"), ("\x1b[2J", "unknown")])
+def test_inspect_shows_site_and_only_valid_endpoint(endpoint: str, expected: str) -> None:
     lines = format_node_details(HOME, build_node("vps", endpoints={"home": endpoint}))
-    words = " ".join(" ".join(lines).split()).replace(" :", ":")
-    assert f"Site: a Relay: vps Public endpoint: {shown} Last handshake: 19" in words
+    text = " ".join(" ".join(lines).split()).replace(" :", ":")
+    assert f"Site: a Relay: vps Public endpoint: {expected} Last handshake: 19" in text
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """Detects the reasons that other nodes can't reach a worker behind NAT.
 
 A fault is an issue of the node that needs the fix. The workers that it cuts off, and their services, repeat its text.
-
 Invariant: no text from a node's tunnel report appears in an issue.
 """
 
@@ -30,8 +29,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 START_S: Final = 20.0
 """The time that a node has to start its tunnel."""
-ISSUES_MAX: Final = 3
-"""The number of faults that are reported for one node."""
+ISSUES_PER_NODE_MAX: Final = 3
 _VPN: Final = "; or use a VPN: see docs/reference/ports.md#connect-hosts-behind-nat-with-a-vpn"
 _Fault = tuple[Issue, Sequence[Node]]
 """An issue, and the workers that it cuts off."""
@@ -39,7 +37,7 @@ _Fault = tuple[Issue, Sequence[Node]]
 
 def find_site_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     faults = context.compute_once(_index_faults).get(node.id, {}).values()
-    for each in sorted(faults, key=lambda each: each.object_id != node.id)[:ISSUES_MAX]:
+    for each in sorted(faults, key=lambda each: each.object_id != node.id)[:ISSUES_PER_NODE_MAX]:
         effect = replace(each, id=f"{node.id}:site-{each.id}", name=_get_name(node), caused_by=each.key)
         yield each if each.object_id == node.id else effect
 
