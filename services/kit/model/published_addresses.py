@@ -102,10 +102,14 @@ def list_published_addresses(
 
 
 def choose_node(nodes: Sequence[Node], constraints: tuple[str, ...], preferred: Container[NodeId]) -> Node | None:
-    """Return a ready node that serves a port and isn't behind NAT: a preferred one if possible, or else a manager."""
+    """Return a ready node that serves a port: a preferred one if possible, or else a manager.
+
+    Nodes behind NAT count only for a port that no other node is meant to serve.
+    """
     parsed = parse_constraints(constraints)
-    ready = (each for each in nodes if each.status.state is NodeState.READY and each.status.addr)
-    serving = [each for each in ready if satisfies_all_constraints(each, parsed) and not get_site(each)]
+    matching = [each for each in nodes if satisfies_all_constraints(each, parsed)]
+    candidates = [each for each in matching if not get_site(each)] or matching
+    serving = (each for each in candidates if each.status.state is NodeState.READY and each.status.addr)
     return min(serving, key=lambda each: (each.id not in preferred, each.manager_status is None), default=None)
 
 

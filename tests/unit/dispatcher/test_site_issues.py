@@ -120,6 +120,11 @@ def test_discovery_omits_tasks_in_site(via: str, is_listed: bool) -> None:
     assert bool(Zone([route]).find(("web",)).backends) == is_listed
 
 
+def test_port_has_lan_address_only_if_no_reachable_node_is_meant_to_serve_it() -> None:
+    assert choose_node([HOME, VPS], ("node.role==worker",), ()) == HOME
+    assert choose_node([HOME, replace(VPS, status=NodeStatus(state=NodeState.DOWN))], (), ()) is None
+
+
 def test_site_is_not_entry_point_for_clients() -> None:
     assert choose_node([HOME, VPS], (), {HOME.id}) == VPS
     assert not NodeFirewalls([VPS, build_node("home", "a", CLOSED)]).find_blocked_ports(WEB)

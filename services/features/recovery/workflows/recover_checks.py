@@ -209,7 +209,7 @@ def _get_public_path(address: PublishedAddress, path: str) -> str:
 
 def _find_gateway_host(address: PublishedAddress, nodes: Sequence[Node]) -> str | None:
     ingress = address.port.ingress
-    if (node := choose_node(nodes, ingress.nodes, ())) is None:
+    if (node := choose_node(nodes, ingress.nodes, ())) is None or get_site(node):
         return None
     is_open = not ingress.addresses or any(ip_address(each).is_unspecified for each in ingress.addresses)
     return node.status.addr if is_open or node.status.addr in ingress.addresses else ingress.addresses[0]
