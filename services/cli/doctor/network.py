@@ -87,7 +87,7 @@ def build_published_port_warning(found: PortProblem) -> DiagnosticFinding:
         "stop the process that uses the port, or publish a different port"
         if found.is_closed
         else "make sure that the tasks listen on the target port, and that the firewalls of their nodes allow the mesh "
-        f"port, {MESH_PORT}/tcp by default",
+        f"port, {MESH_PORT}/tcp by default; for a node behind NAT, run `swarmctl why` instead",
     )
 
 

@@ -12,14 +12,13 @@ from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_fi
 from swarmbus.cli.doctor.forwarding import check_firewall_forwarding
 from swarmbus.cli.doctor.ping import ping
 from swarmbus.kit.bus.api import Bus, LocalAddress
-from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages import overlay
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
 from swarmbus.kit.model.firewall.rules import DEVICE_PREFIX
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.status.remedy import host_command, suggest
+from swarmbus.kit.model.status.remedy import host_command, suggest, swarmctl
 from swarmbus.kit.runtime.host.overlay_support import diagnose_overlay_support
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
 from swarmbus.overlay.shell.kernel import TASK_ROUTE, KernelNetworking
@@ -55,10 +54,10 @@ async def run_overlay_checks(
         return
     for each in check_overlay_status(status):
         yield each
-    for each in check_peer_connectivity(status.peers, now):
+    for each in check_peer_connectivity(status.peers, now, status.report.unreachable):
         yield each
-    routers = {parse_address(each).host for each in status.report.endpoints.values()}  # Sites use a lower MTU.
-    direct = () if status.report.is_in_site else (each for each in status.peers if each.addr not in routers)
+    # Sites use a lower MTU.
+    direct = () if status.report.is_in_site else (each for each in status.peers if not each.is_behind_nat)
     mtu_checks = (asyncio.to_thread(_check_path_mtu, peer.addr, status) for peer in direct)
     for found in await asyncio.gather(*mtu_checks):
         if found is not None:
@@ -102,13 +101,23 @@ def check_overlay_status(status: OverlayStatus) -> Iterator[DiagnosticFinding]:
         )
 
 
-def check_peer_connectivity(peers: tuple[OverlayPeer, ...], now: float) -> Iterator[DiagnosticFinding]:
+def check_peer_connectivity(
+    peers: tuple[OverlayPeer, ...], now: float, unreachable: tuple[str, ...] = ()
+) -> Iterator[DiagnosticFinding]:
+    """Check the handshakes, unless the probes of a node behind NAT, which are more recent, found ``unreachable`` nodes."""
+    diagnose = suggest("run ", swarmctl("why"), " on a manager for the cause")
+    if unreachable:
+        text = f"this node is behind NAT and gets no response through the tunnel from {', '.join(unreachable)}"
+        yield warning_finding("overlay", text, diagnose)
+        return
     for peer in peers:
         if now - peer.last_handshake_at > PEER_TIMEOUT_S:
             yield warning_finding(
                 "overlay",
                 f"no packets from the node at {peer.addr} for minutes: its tasks are unreachable from this node",
-                f"allow UDP between both nodes in firewalls, to port {peer.port} on that node; if it has just "
+                diagnose
+                if peer.is_behind_nat
+                else f"allow UDP between both nodes in firewalls, to port {peer.port} on that node; if it has just "
                 "started, wait a moment",
             )
     reachable = sum(now - peer.last_handshake_at <= PEER_TIMEOUT_S for peer in peers)

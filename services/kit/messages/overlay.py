@@ -284,6 +284,8 @@ class OverlayPeer(Value, frozen=True, kw_only=True):
     port: int
     last_handshake_at: float = field(default=0.0, name="heard_at")
     """The time of the last WireGuard handshake, which occurs every two minutes. 0 if there has been none."""
+    is_behind_nat: bool = False
+    """Whether the node is in a site. For a node outside that site, ``addr`` and ``port`` belong to a router."""
 
 
 class OverlayStatus(Value, frozen=True, kw_only=True):

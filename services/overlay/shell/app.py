@@ -265,6 +265,7 @@ class OverlayApp:
     async def _handle_status(self, context: Context, request: Empty) -> overlay.OverlayStatus:
         peers, keys = await self._kernel.read_tunnel_peers(), self._known.get_peer_public_keys()
         nodes, tasks = self._known.count_nodes_and_tasks()
+        in_sites = {each.public_key for each in self._known.nodes.values() if each.site}
         return overlay.OverlayStatus(
             epoch=self._confirmed,
             carrier=self._kernel.encapsulation,
@@ -275,7 +276,7 @@ class OverlayApp:
             nodes=nodes,
             tasks=tasks,
             problem=self._problem or self._known.describe_unavailable(self._known.networks.values()),
-            peers=tuple(peer for key, peer in peers.items() if key in keys),
+            peers=tuple(replace(peer, is_behind_nat=key in in_sites) for key, peer in peers.items() if key in keys),
             report=self._site_health.build_report(self._known, peers, self._kernel.port),
         )
 

@@ -185,6 +185,7 @@ def test_unavailable_published_port_is_reported_with_cause() -> None:
     )
     assert "stop the process" in held.remedy
     assert "4240/tcp" in network.build_published_port_warning(PortProblem(port="80/tcp", cause="timed out")).remedy
+    assert "behind NAT" in network.build_published_port_warning(PortProblem(port="80/tcp", cause="timed out")).remedy
     assert (held.level, "8080/tcp" in held.what, "another program" in held.what) == (
         FindingSeverity.WARNING,
         True,

@@ -62,6 +62,20 @@ def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
     assert "1 of 3" in found[2].what
 
 
+def test_failed_probes_override_recent_handshake() -> None:
+    (found,) = check_peer_connectivity(
+        (OverlayPeer(addr="203.0.113.1", port=4245, last_handshake_at=NOW),), NOW, ("n1",)
+    )
+    assert found.level is FindingSeverity.WARNING
+    assert "n1" in found.what
+
+
+def test_remedy_for_peer_behind_nat_omits_port_of_its_router() -> None:
+    (found,) = check_peer_connectivity((OverlayPeer(addr="203.0.113.3", port=15842, is_behind_nat=True),), NOW)
+    assert "swarmctl why" in found.remedy
+    assert "15842" not in found.remedy
+
+
 def test_doctor_reports_overlay_problems_and_use_of_userspace_wireguard() -> None:
     levels = [
         each.level for each in check_overlay_status(OverlayStatus(epoch=1, carrier="wireguard-go", problem="no nft"))
