@@ -150,6 +150,7 @@ REPEATED_CASES = {
 """Parts of the names of cases that only `make test-full` runs, because CI has another run of the same fault or step."""
 SERVER_FILES = (
     "process/agent/test_build_limits_v2.py",
+    "process/nat/test_nat_servers.py",
     "process/provisioning/test_rented_servers.py",
     "process/upgrades/test_cgroup_repair.py",
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.fakes.registry import PASSWORD, USER, Registry, one_registry
-from tests.support.hosts.rented_servers import WORKSTATION, RentedServer, missing, rented_servers, workstation_variables
+from tests.support.hosts.rented_servers import WORKSTATION, RentedServer, missing, rented_servers
+from tests.support.hosts.workstation import SETTLE_S, Workstation
 from tests.support.nodes.installed_nodes import export_previous_release
-from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
@@ -23,7 +22,6 @@ pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=mi
 
 RELEASE_WITH_DROP_IN = "ff810a46"
 DROP_IN = "/etc/systemd/system/swarmbus.service.d/delegate.conf"
-CONTEXT = "10.0.0.5"
 SHOP_PORT = 8081
 COMPOSE = f"""
 services:
@@ -39,45 +37,6 @@ pgrep -af '[s]warmbus|[h]ttpd|[h]ttp[.]server'
 docker ps --all --quiet
 systemctl --failed --plain --no-legend
 """
-SETTLE_S = 180.0
-
-
-class Workstation:
-    """The user's computer."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.release = ROOT
-        self._variables = workstation_variables(directory / "network") | {"SWARM_SOCKET": CONTEXT}
-
-    def swarmctl(self, arguments: str, data: str = "", cwd: str = "", *, fails: bool = False) -> str:
-        """Run a command, and return its output and its errors."""
-        done = self._run(arguments, data, cwd)
-        assert bool(done.returncode) == fails, f"swarmctl {arguments}\n{done.stdout}"
-        return done.stdout
-
-    def wait_until_healthy(self, nodes: int) -> None:
-        """Wait until the nodes are ready, and `why` finds no problem."""
-
-        def describe() -> str:
-            return self._run("node ls").stdout + self._run("why").stdout
-
-        wait_until(lambda: (text := describe()).count(" Ready ") == nodes and "no issues" in text, describe, SETTLE_S)
-
-    def _run(self, arguments: str, data: str = "", cwd: str = "") -> subprocess.CompletedProcess[str]:
-        started = time.monotonic()
-        done = subprocess.run(
-            (*SWARMCTL, *arguments.split()),
-            input=data,
-            cwd=self.directory / cwd,
-            env=clean_environment() | self._variables | {"PYTHONPATH": str(self.release)},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-        )
-        sys.stdout.write(f"$ swarmctl {arguments}  # {time.monotonic() - started:.0f} s\n{done.stdout}")
-        return done
 
 
 def fetch(server: RentedServer, port: int, timeout_s: float = 10.0) -> str:

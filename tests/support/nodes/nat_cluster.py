@@ -20,7 +20,7 @@ from swarmbus.overlay.shell.cleanup import remove_node_networking
 from swarmbus.overlay.shell.task_namespaces import namespace_name
 from tests.support.clients.named_task_client import DOMAIN, Route
 from tests.support.fakes.pki import web_certificate
-from tests.support.hosts.nat_lab import Host, NatLab, Router
+from tests.support.hosts.nat_lab import HOME, Host, NatLab, Router
 from tests.support.nodes.database_cluster import missing
 from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
@@ -71,9 +71,9 @@ class NatCluster:
         self.nodes[name].kill()
         asyncio.run(remove_node_networking(node_id))
 
-    def swarmctl(self, *arguments: str) -> str:
-        """Run a command on the manager's host, where it can reach the ports that are published on loopback."""
-        command = (*self.manager.wrapper, *SWARMCTL, "-s", self.manager.control_socket, *arguments)
+    def swarmctl(self, *arguments: str, host: str = "vps") -> str:
+        """Run a command on a node's host, where it can reach the ports that are published on loopback."""
+        command = (*self.hosts[host].wrapper, *SWARMCTL, "-s", self.manager.control_socket, *arguments)
         done = subprocess.run(
             command, env=clean_environment(), input="", capture_output=True, text=True, check=False, timeout=scaled(120)
         )
@@ -117,7 +117,7 @@ class NatCluster:
 
     def get_published_route(self, node: str, service: str, *, is_udp: bool = False) -> Route:
         """Return the route to a service's port on a node, from the internet, or from the node itself if it's behind NAT."""
-        client = self.hosts[node] if node in self.routers else self.visitor
+        client = self.hosts[node] if self.hosts[node].address.startswith(HOME) else self.visitor
         return Route(client.namespace, self.hosts[node].address, self._ports[service], service, is_udp)
 
     def get_overlay_route(self, source: str, target: str) -> Route:
