@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -59,7 +60,9 @@ def test_volume_is_moved_backed_up_and_restored_between_sites(cluster: NatCluste
 
 def test_databases_work_in_both_directions_and_are_restored_after_homes_are_lost(cluster: NatCluster) -> None:
     def query(host: str, database: str, statement: str) -> str:
-        return cluster.swarmctl("db", "connect", database, "-qAtX", "-c", statement, host=host).strip()
+        psql = next(cluster.nodes["attic"].state_dir.rglob("bin/psql"))
+        url = cluster.swarmctl("db", "url", database).strip()
+        return cluster.hosts[host].run(shlex.join((str(psql), url, "-qAtX", "-c", statement)))
 
     def inspect(database: str) -> dict[str, object]:
         return dict(json.loads(cluster.swarmctl("db", "inspect", database, "--json")))

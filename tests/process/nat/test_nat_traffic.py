@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.named_task_client import DOMAIN
-from tests.support.clients.task_client import names_in
 from tests.support.nodes.nat_cluster import MARKS, NatCluster, nat_cluster, write_certificate
 
 pytestmark = MARKS
@@ -41,7 +40,7 @@ def test_sites_with_equal_private_addresses_share_overlay_network_without_task_o
     for source, target in permutations(HOMES):
         route = cluster.get_overlay_route(source, target)
         route.wait_until_served()
-        route._replace(address=names_in(route.namespace, target)[0]).wait_until_served()
+        assert cluster.swarmctl("exec", source, "curl", "-sS", "--noproxy", "*", f"http://{target}") == target
         for node in ("vps", source):
             cluster.get_published_route(node, target).wait_until_served()
             cluster.get_published_route(node, target, is_udp=True).wait_until_served()

@@ -71,9 +71,9 @@ class NatCluster:
         self.nodes[name].kill()
         asyncio.run(remove_node_networking(node_id))
 
-    def swarmctl(self, *arguments: str, host: str = "vps") -> str:
-        """Run a command on a node's host, where it can reach the ports that are published on loopback."""
-        command = (*self.hosts[host].wrapper, *SWARMCTL, "-s", self.manager.control_socket, *arguments)
+    def swarmctl(self, *arguments: str) -> str:
+        """Run a command on the manager's host, where it can reach the ports that are published on loopback."""
+        command = (*self.manager.wrapper, *SWARMCTL, "-s", self.manager.control_socket, *arguments)
         done = subprocess.run(
             command, env=clean_environment(), input="", capture_output=True, text=True, check=False, timeout=scaled(120)
         )
