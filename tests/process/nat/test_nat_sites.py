@@ -40,7 +40,8 @@ def wait_for_issue(cluster: NatCluster, *texts: str) -> None:
 
 
 def test_reachable_workers_get_no_site_and_start_no_overlay_process(cluster: NatCluster) -> None:
-    cluster.prepare_node("cloud", cluster.lab.add_cloud_host()).start()
+    provider = cluster.lab.add_cloud_router()
+    cluster.prepare_home("cloud", provider).start("--advertise-remote-api", f"{provider.address}:4242")
     cluster.prepare_node("rack").start()
     for node in ("cloud", "rack"):
         cluster.serve(node, node)
@@ -59,6 +60,12 @@ def test_reachable_workers_get_no_site_and_start_no_overlay_process(cluster: Nat
     cluster.manager.swarmctl("node", "update", "--site", "auto", "attic")
     wait_until(lambda: cluster.get_site("attic"), "the site is detected again", 30)
     cluster.get_published_route("vps", "web").wait_until_served()
+
+
+def test_worker_behind_one_to_one_nat_is_served_when_it_advertises_its_private_address(cluster: NatCluster) -> None:
+    cluster.prepare_home("cloud", cluster.lab.add_cloud_router()).start()
+    cluster.serve("web", "cloud")
+    cluster.get_published_route("vps", "web").wait_until_served(40)
 
 
 def test_workers_of_one_site_communicate_while_relay_is_stopped(cluster: NatCluster) -> None:
@@ -85,12 +92,10 @@ def test_lost_relay_is_replaced_within_30_seconds(cluster: NatCluster) -> None:
     for route in routes:
         route.wait_until_served()
     relay, lost_at = cluster.find_relay(), time.monotonic()
-    print("RELAY", relay, cluster.swarm.leader().name)
     cluster.hosts[relay].run("ip link set eth0 down")
     cluster.power_off(relay)
     for route in routes:
         route.wait_until_served(60)
-    print("TOOK", time.monotonic() - lost_at)
     assert time.monotonic() - lost_at < scaled(30)
     assert cluster.find_relay() not in {"", relay}
 

@@ -84,9 +84,9 @@ class NatLab:
         host.run(f"ip route add {INTERNET}.0/24 via {HOME}.1")
         return host
 
-    def add_cloud_host(self) -> Host:
-        """Add a host with a private address, to which its provider forwards every port of a public address."""
-        return self.add_home_host(self._add_router(f'iifname "eth0" dnat to {HOME}.2;', "masquerade"))
+    def add_cloud_router(self) -> Router:
+        """Add a provider's 1:1 NAT, which forwards every port to its first host."""
+        return self._add_router(f'iifname "eth0" dnat to {HOME}.2;', "masquerade")
 
     def change_address(self, router: Router) -> None:
         """Replace a router's public address, which also clears its NAT mappings."""

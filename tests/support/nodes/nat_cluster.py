@@ -1,4 +1,4 @@
-"""A cluster of real nodes in a ``NatLab``. No node gets a flag that describes its network."""
+"""A cluster of real nodes in a ``NatLab``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from swarmbus.overlay.shell.cleanup import remove_node_networking
 from swarmbus.overlay.shell.task_namespaces import namespace_name
 from tests.support.clients.named_task_client import DOMAIN, Route
 from tests.support.fakes.pki import web_certificate
-from tests.support.hosts.nat_lab import HOME, Host, NatLab, Router
+from tests.support.hosts.nat_lab import Host, NatLab, Router
+from tests.support.hosts.own_network import in_network
 from tests.support.nodes.database_cluster import missing
 from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
@@ -69,7 +70,7 @@ class NatCluster:
         """Kill a node and its tasks, and remove the namespaces that a reboot would remove."""
         node_id = NodeId(self.nodes[name].status().node_id)
         self.nodes[name].kill()
-        asyncio.run(remove_node_networking(node_id))
+        in_network(self.hosts[name].namespace, lambda: asyncio.run(remove_node_networking(node_id)))
 
     def swarmctl(self, *arguments: str) -> str:
         """Run a command on the manager's host, where it can reach the ports that are published on loopback."""
@@ -117,7 +118,7 @@ class NatCluster:
 
     def get_published_route(self, node: str, service: str, *, is_udp: bool = False) -> Route:
         """Return the route to a service's port on a node, from the internet, or from the node itself if it's behind NAT."""
-        client = self.hosts[node] if self.hosts[node].address.startswith(HOME) else self.visitor
+        client = self.hosts[node] if node in self.routers else self.visitor
         return Route(client.namespace, self.hosts[node].address, self._ports[service], service, is_udp)
 
     def get_overlay_route(self, source: str, target: str) -> Route:
