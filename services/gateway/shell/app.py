@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from swarmbus import VERSION
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.shell import default_socket, ingress
+from swarmbus.gateway.shell.data_plane_routes import localize_route
 from swarmbus.gateway.shell.data_plane_workers import Confirmed, DataPlaneWorkerPool
 from swarmbus.gateway.shell.dns import DnsServer
 from swarmbus.gateway.shell.manager_methods import reject_manager_methods
@@ -36,6 +37,7 @@ from swarmbus.kit.messages.method import PROTOCOL, Empty
 from swarmbus.kit.messages.routes import IngressStatus, Route
 from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.runtime.host.local_address import find_translated_addresses
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -57,6 +59,8 @@ class GatewayApp:
         self._runtime = runtime
         self._owner = TaskOwner("gateway")
         self._dns = DnsServer(self._list_published_routes, runtime.rng)
+        facts = runtime.node.facts
+        translated = find_translated_addresses(parse_address(facts.remote_addr).host if facts.remote_addr else "")
         self._ingress = ingress.IngressController(
             self._on_route_table_change,
             self._mesh_port,
@@ -65,6 +69,7 @@ class GatewayApp:
             serves_discovery=bool(settings.listen_discovery or settings.listen_dns),
             external_ports=self._list_external_ports,
             host=settings.ingress_host,
+            localize=lambda route: localize_route(route, facts.node_id, translated),
         )
         self._mesh: MeshCertificate | None = None
         self._mesh_addresses: MeshAddressFile | None = None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
 
 from swarmbus.gateway.core.http.policy_settings import HttpPolicySettings
 from swarmbus.gateway.plane import messages
@@ -13,6 +15,17 @@ from swarmbus.kit.model.networking.port_policies import format_task_socket_name,
 from swarmbus.kit.model.networking.route_costs import TASK_PORTS
 from swarmbus.kit.model.specs import HttpConfig
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
+
+
+def localize_route(route: Route, node_id: str, translated: Mapping[str, str]) -> Route:
+    """Give a node's own tasks its local address, because a host behind NAT often can't connect to its public one."""
+    if not translated:
+        return route
+    backends = (
+        replace(each, addr=translated.get(each.addr, each.addr)) if each.node_id == node_id else each
+        for each in route.backends
+    )
+    return replace(route, backends=tuple(backends))
 
 
 def to_data_plane_route(route: Route, node_id: str, workers: int) -> messages.PortRoute:

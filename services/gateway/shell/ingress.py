@@ -95,11 +95,12 @@ class IngressController:
         serves_discovery: bool = False,
         external_ports: Callable[[], tuple[str, ...]] = tuple,
         host: str = "",
+        localize: Callable[[routes.Route], routes.Route] = lambda route: route,
     ) -> None:
         """``revoked`` is called with the public keys of removed nodes.
 
         ``mesh_port`` returns the port on which this node accepts connections from other gateways. ``host`` is the
-        address on which published ports listen.
+        address on which published ports listen. ``localize`` adapts a route for the data plane, but not for discovery.
         """
         self._kernel = kernel
         self._health = health
@@ -107,6 +108,7 @@ class IngressController:
         self._mesh_port = mesh_port
         self._external_ports = external_ports
         self._host = host
+        self._localize = localize
         self.table = RouteTableReplica()
         self._traffic = TrafficReporter(self.table)
         self.wake = WakeReporter()
@@ -237,7 +239,7 @@ class IngressController:
                     assert self._plane is not None, "the data plane is set before the first table arrives"
                     succeeded()
                     self._has_table = True
-                    self._plane.apply(change)
+                    self._plane.apply(msgspec.structs.replace(change, routes=tuple(map(self._localize, change.routes))))
                     self._traffic.on_route_table_changed()
                 else:
                     raise Unavailable("the leader closed the route table stream")

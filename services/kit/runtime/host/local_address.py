@@ -29,6 +29,16 @@ def own_address(advertised: str) -> str:
     )
 
 
+def find_translated_addresses(advertised: str) -> dict[str, str]:
+    """Map each address of ``advertised`` that isn't assigned to this host to the local one that receives its traffic."""
+    try:
+        found = socket.getaddrinfo(advertised, _ANY_PORT, type=socket.SOCK_DGRAM) if advertised else []
+    except OSError:
+        return {}
+    local = {str(sockaddr[0]): own_address(str(sockaddr[0])) for *_, sockaddr in found}
+    return {public: own for public, own in local.items() if own not in {public, LOOPBACK}}
+
+
 def is_reached_by_other_addresses(listened: str) -> bool:
     """Return whether a listener may receive connections to other addresses, as a wildcard or through NAT.
 
