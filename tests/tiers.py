@@ -87,6 +87,7 @@ CI_PATHS = (
     "process/drivers/test_sandbox_probe.py",
     "process/gateway/test_manager_listeners.py",
     "process/images/test_registry_logins.py",
+    "process/nat/test_nat_traffic.py",
     "process/networks/test_forwarding.py",
     "process/permissions/",
     "process/supervisor/test_supervisor_command.py::test_secrets_",

@@ -20,7 +20,7 @@ from tests.support.hosts.nat_lab import Host
 from tests.support.nodes.database_cluster import missing
 from tests.support.nodes.nat_cluster import nat_cluster
 
-MEGABYTES = 50
+MEGABYTES = 30
 COLUMNS = ("request p50 ms", "request p99 ms", "new connection ms", "download MB/s")
 
 

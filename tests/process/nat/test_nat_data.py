@@ -6,6 +6,7 @@ import json
 import shlex
 import shutil
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from random import Random
 
@@ -59,10 +60,13 @@ def test_volume_is_moved_backed_up_and_restored_between_sites(cluster: NatCluste
 
 
 def test_databases_work_in_both_directions_and_are_restored_after_homes_are_lost(cluster: NatCluster) -> None:
-    def query(host: str, database: str, statement: str) -> str:
+    @cache
+    def get_client(database: str) -> tuple[str, str]:
         psql = next(cluster.nodes["attic"].state_dir.rglob("bin/psql"))
-        url = cluster.swarmctl("db", "url", database).strip()
-        return cluster.hosts[host].run(shlex.join((str(psql), url, "-qAtX", "-c", statement)))
+        return str(psql), cluster.swarmctl("db", "url", database).strip()
+
+    def query(host: str, database: str, statement: str) -> str:
+        return cluster.hosts[host].run(shlex.join((*get_client(database), "-qAtX", "-c", statement)))
 
     def inspect(database: str) -> dict[str, object]:
         return dict(json.loads(cluster.swarmctl("db", "inspect", database, "--json")))

@@ -50,7 +50,7 @@ def test_public_server_serves_ports_of_server_behind_nat_with_kernel_wireguard(t
         routes = [Route(OWN_NETWORK, public.address, 443, "web", certificate=certificate)]
         for name, port, options in (
             ("web", 8000, f"-p published=443,target=80,host={DOMAIN},tls-secret=site"),
-            ("attached", 8001, "--network shared"),  # With the kernel's WireGuard, gateways connect to it directly.
+            ("attached", 8001, "--network shared"),
         ):
             user.swarmctl(
                 f"service create --name {name} --stable 1s --constraint node.role==worker -p {port}:80 -p {port}:53/udp "

@@ -46,6 +46,7 @@ def test_reachable_workers_get_no_site_and_start_no_overlay_process(cluster: Nat
     for node in ("cloud", "rack"):
         cluster.serve(node, node)
         cluster.get_published_route("vps", node).wait_until_served()
+        cluster.get_published_route("vps", node, is_udp=True).wait_until_served()
     assert not any(map(cluster.runs_overlay_process, cluster.nodes))
     assert cluster.find_relay() == ""
 
