@@ -60,7 +60,8 @@ class GatewayApp:
         self._owner = TaskOwner("gateway")
         self._dns = DnsServer(self._list_published_routes, runtime.rng)
         facts = runtime.node.facts
-        translated = find_translated_addresses(parse_address(facts.remote_addr).host if facts.remote_addr else "")
+        advertised = parse_address(facts.remote_addr).host if facts.remote_addr and make_plane is None else ""
+        translated = find_translated_addresses(advertised)
         self._ingress = ingress.IngressController(
             self._on_route_table_change,
             self._mesh_port,
