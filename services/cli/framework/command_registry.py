@@ -57,6 +57,8 @@ class Command(Struct, frozen=True, kw_only=True):
     """False for a command that doesn't connect to a node."""
     offline_runs: dict[str, Run] = {}
     """The implementations to use if the connection to the node fails, by the flag that selects each one."""
+    replace_process: Callable[[argparse.Namespace], None] = lambda _: None
+    """Can execute another program before the client and the event loop are imported. If it returns, ``run`` follows."""
 
     @property
     def accepted_names(self) -> tuple[str, ...]:
@@ -85,7 +87,9 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
 
     def find_command(self, arguments: list[str]) -> tuple[Command | None, list[str]]:
         """Return the command that the arguments select, if any, and its own arguments."""
-        commands = self.load_commands()
+        name = " ".join((self.name, *arguments[:1]))
+        module = next((part.shortcuts[name] for part in load_parts(CommandsPart) if name in part.shortcuts), "")
+        commands: tuple[Command, ...] = importlib.import_module(module).COMMANDS if module else self.load_commands()
         if len(commands) == 1 and commands[0].name == self.name:
             return commands[0], arguments
         for command in commands:
@@ -124,6 +128,8 @@ class CommandsPart(FeaturePart, frozen=True, kw_only=True):
     """The module whose ``COMMANDS`` follow those of another group, by the name of that group."""
     extensions: Mapping[str, str] = {}
     """The module whose ``EXTENSION`` extends a command, by the name of the command, such as ``node drain``."""
+    shortcuts: Mapping[str, str] = {}
+    """The module whose ``COMMANDS`` has a subcommand that tasks run, which then starts without the rest of its group."""
 
 
 def load_command_extensions(command: str) -> list[CommandExtension]:

@@ -13,5 +13,6 @@ PART = CommandsPart(
             after="secret",
             module=f"{__package__}.cli.db",
         ),
-    )
+    ),
+    shortcuts={"db task": f"{__package__}.cli.task"},
 )

@@ -7,15 +7,18 @@ import os
 import sys
 from typing import Final
 
-from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE, SETTINGS_VARIABLE
 from swarmbus.kit.errors import FailedPrecondition
 
 
-async def _run_program(_: Context, flags: argparse.Namespace) -> None:
+async def _reject(*_: object) -> None:
+    raise FailedPrecondition("this command runs only inside a database's task")
+
+
+def _run_program(flags: argparse.Namespace) -> None:
     if SETTINGS_VARIABLE not in os.environ and ARCHIVE_VARIABLE not in os.environ:
-        raise FailedPrecondition("this command runs only inside a database's task")
+        return
     # The programs run for months, so replace this process with one that doesn't load the client and the commands.
     # With -P, the working directory isn't searched for modules.
     module = "swarmbus.features.databases.programs"
@@ -26,7 +29,8 @@ COMMANDS: Final = (
     Command(
         name="task",
         summary="run a program of a database's task",
-        run=_run_program,
+        replace_process=_run_program,
+        run=_reject,
         tail=TrailingArgumentsMode.ARGUMENTS,
         usage="PROGRAM [ARG...]",
         needs_node=False,
