@@ -8,6 +8,7 @@ because ``swarmctl`` defers a plain ``import`` until the module is first used.
 
 from __future__ import annotations
 
+import atexit  # noqa: F401 - weakref.finalize imports this module lazily
 import encodings.idna  # noqa: F401 - the socket module loads this codec lazily, possibly after privileges are dropped
 import os
 import re

@@ -23,7 +23,6 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -158,6 +157,8 @@ class PeerBlobDownloader:
 
     def download_image(self, digest: str) -> None:
         """Download and lease all blobs of the image with this manifest digest. Raises SwarmError on failure."""
+        from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - the server never calls this method
+
         manifest = json.loads(self._ensure_blob(digest).read_bytes())
         parts = dict.fromkeys(part["digest"] for part in (manifest["config"], *manifest["layers"]))
         with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:

@@ -31,11 +31,11 @@ from swarmbus.addons.images.stack_store import StackBlobStore, open_directory, r
 from swarmbus.addons.images.store import DIGEST, BlobStore, RequestSpace, StoreFull, request_nothing
 from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError, Unavailable
-from swarmbus.kit.model.syntax.image_names import decode_stack_name
+from swarmbus.kit.model.syntax.image_names import STACK_PEERS_PORT, decode_stack_name
 from swarmbus.kit.model.workloads.image_manifests import MANIFEST
-from swarmbus.kit.model.workloads.stack_image_store import PEERS_PORT
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES, read_chunks
+from swarmbus.kit.runtime.heap import trim_memory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 IDLE_S: Final = 60.0
@@ -166,7 +166,7 @@ def serve_stacks(root: Path, clock: Clock, *, engines: int, nodes: int) -> None:
     """Run a node's registry for the images of stacks, like ``serve``."""
     open_directory(root)
     agent = AgentSocket(root.parent)
-    repositories = StackRepositories(drop_privileges(root), PEERS_PORT, clock, agent.request_space)
+    repositories = StackRepositories(drop_privileges(root), STACK_PEERS_PORT, clock, agent.request_space)
     _serve_forever(repositories, clock, engines=engines, nodes=nodes)
 
 
@@ -196,6 +196,10 @@ class _RegistryRequestHandler(RangeRequestHandler):
             return
         self.connection.recv(READ_BYTES)
         self.wfile.write(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+
+    def finish(self) -> None:
+        super().finish()
+        trim_memory()  # The server may now be idle for days.
 
     def do_GET(self) -> None:  # noqa: N802
         """Handle a request from the engine or another node."""

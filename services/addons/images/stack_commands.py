@@ -18,8 +18,8 @@ from swarmbus.addons.images.space_requests import AgentSocket
 from swarmbus.addons.images.stack_store import StackBlobStore, locate_store, read_configured_limit
 from swarmbus.addons.images.store import ABANDONED_AFTER_S, DIGEST
 from swarmbus.kit.errors import InvalidArgument, NotFound
-from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, is_stack_name, split_image
-from swarmbus.kit.model.workloads.stack_image_store import PEERS_PORT, StoreOperation
+from swarmbus.kit.model.syntax.image_names import STACK_PEERS_PORT, is_in_builtin_registry, is_stack_name, split_image
+from swarmbus.kit.model.workloads.stack_image_store import StoreOperation
 from swarmbus.kit.runtime.clock import Clock
 
 MEMORY_BYTES_MAX: Final = 512 << 20
@@ -65,7 +65,7 @@ def apply_operation(
         case StoreOperation.TAKE:
             lines = [load_archive(store, archive)]
         case StoreOperation.FETCH:
-            PeerBlobDownloader(store, PEERS_PORT, clock, Random(), store.directory.name).download_image(digest)
+            PeerBlobDownloader(store, STACK_PEERS_PORT, clock, Random(), store.directory.name).download_image(digest)
             lines = [digest]
         case StoreOperation.COPY:
             lines = [_copy_image(store, digest, clock)]

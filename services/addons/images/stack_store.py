@@ -21,12 +21,13 @@ from swarmbus.addons.images.store import STACK_BLOB_BYTES_MIN, BlobStore, Reques
 from swarmbus.addons.loopback_server import USER
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.syntax.image_names import decode_stack_name, encode_stack_name
-from swarmbus.kit.model.workloads.stack_image_store import LIMIT_VARIABLE
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 RELATIVE_PATH: Final = "../../../stack-images"
 """Path of the store, relative to the working directory of its task. It isn't a volume, so no task can mount it."""
+LIMIT_VARIABLE: Final = "STACK_IMAGES_BYTES"
+"""The service's environment variable that replaces the default limit of each stack."""
 TOTAL_SHARE: Final = 0.3
 STACK_SHARE: Final = 0.1
 """The limits for all stacks and for one, as fractions of the disk's size, so that other data can't shrink them."""

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 from random import Random
+from typing import TYPE_CHECKING, NoReturn
 
-from swarmbus.addons.images.store import mark_server, store_for_task
-from swarmbus.cli.framework.command_context import Context
+from swarmbus.addons.images.store import store_for_task
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.kit.model.syntax.image_names import with_digest
 from swarmbus.kit.model.workloads.stack_image_store import StoreOperation
+
+if TYPE_CHECKING:
+    from swarmbus.cli.framework.command_context import Context
 
 
 def _add_push_arguments(parser: CommandParser) -> None:
@@ -46,11 +50,10 @@ def _add_serve_arguments(parser: CommandParser) -> None:
     parser.add_argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes")
 
 
-async def _serve_image_store(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.addons.images.server import serve  # noqa: PLC0415 - loaded only for this subcommand
-
-    mark_server(Path.cwd())
-    serve(store_for_task(Path.cwd()), context.clock, engines=flags.engines, nodes=flags.nodes, others=flags.others)
+def _execute_server(flags: argparse.Namespace) -> NoReturn:
+    ports = (str(getattr(flags, name)) for name in ("engines", "nodes", "others") if name in flags)
+    # With -P, the working directory isn't searched for modules.
+    os.execv(sys.executable, (sys.executable, "-P", "-m", "swarmbus.addons.images", *ports))  # noqa: S606 - no shell is needed
 
 
 async def _load_image_archive(context: Context, _: argparse.Namespace) -> None:
@@ -86,14 +89,6 @@ async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -
     PeerBlobDownloader(store, flags.others, context.clock, Random()).download_image(flags.digest)
 
 
-async def _serve_stack_images(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.addons.images import server, stack_store  # noqa: PLC0415 - loaded only for this subcommand
-
-    mark_server(Path.cwd())
-    root = stack_store.locate_store()
-    server.serve_stacks(root, context.clock, engines=flags.engines, nodes=flags.nodes)
-
-
 def _add_stack_store_arguments(parser: CommandParser) -> None:
     parser.add_argument("operation", metavar="OPERATION", help=f"one of {', '.join(StoreOperation)}")
     parser.add_argument("stack", metavar="STACK", help="stack that the image belongs to")
@@ -120,7 +115,8 @@ COMMANDS = (
         name="serve",
         summary="run a node's image store",
         arguments=_add_serve_arguments,
-        run=_serve_image_store,
+        replace_process=_execute_server,
+        run=lambda _, flags: _execute_server(flags),
         needs_node=False,
         is_internal=True,
     ),
@@ -151,7 +147,8 @@ COMMANDS = (
         name="serve-stacks",
         summary="run a node's store for the images of stacks",
         arguments=_add_listening_ports,
-        run=_serve_stack_images,
+        replace_process=_execute_server,
+        run=lambda _, flags: _execute_server(flags),
         needs_node=False,
         is_internal=True,
     ),

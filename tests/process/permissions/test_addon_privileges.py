@@ -6,28 +6,28 @@ import hashlib
 import http.client
 import os
 import subprocess
-import sys
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
-from swarmbus.addons.images.store import store_for_task
+from swarmbus.addons.images.stack_store import StackBlobStore
+from swarmbus.addons.images.store import is_server_marked, store_for_task
 from swarmbus.addons.loopback_server import USER
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET
 from tests.support.hosts.ports import free_port
-from tests.support.nodes.swarm import clean_environment
+from tests.support.nodes.swarm import SWARMCTL, clean_environment
+from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change users")]
 
-AUDITED_SWARMCTL = """
+SITECUSTOMIZE = """
 import os, sys
 sys.addaudithook(lambda event, args: event == "import" and os.geteuid() and print("late import", args[0], flush=True))
-from swarmbus.cli.entry_point import swarmctl
-swarmctl()
+sys.addaudithook(lambda event, _: event == "socket.bind" and print("loaded", *filter(sys.modules.get, list(sys.modules)), flush=True))
 """
 CONTENT = b"content"
 SUM = hashlib.sha256(CONTENT).hexdigest()
@@ -47,9 +47,10 @@ def request(port: int, method: str, path: str, body: bytes | None = None) -> int
 
 
 @contextmanager
-def unprivileged_server(directory: Path, port: int, *arguments: object) -> Iterator[None]:
-    command = [sys.executable, "-P", "-c", AUDITED_SWARMCTL, *map(str, arguments)]
-    environment = {**clean_environment(), "SWARMBUS_SECRETS_DIR": str(directory)}
+def unprivileged_server(directory: Path, port: int, *arguments: object, unused: Collection[str] = ()) -> Iterator[None]:
+    (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    command = [*SWARMCTL, *map(str, arguments)]
+    environment = {**clean_environment(), "SWARMBUS_SECRETS_DIR": str(directory), "PYTHONPATH": f"{ROOT}:{directory}"}
     with subprocess.Popen(command, cwd=directory, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             wait_until(lambda: request(port, "GET", "/"), "the server listens")
@@ -58,7 +59,10 @@ def unprivileged_server(directory: Path, port: int, *arguments: object) -> Itera
             yield
         finally:
             process.kill()
-        assert "late import" not in process.communicate()[0]
+        output = process.communicate()[0]
+        assert "swarmbus.addons.loopback_server" in output, "the audit hooks run in the server"
+        assert "late import" not in output
+        assert not set(output.split()).intersection(unused)
 
 
 def test_backup_store_imports_nothing_after_dropping_privileges(tmp_path: Path) -> None:
@@ -86,3 +90,16 @@ def test_image_registry_imports_nothing_after_dropping_privileges(tmp_path: Path
         assert request(second_port, "GET", f"/v2/app/manifests/{digest}") == 200
         assert request(second_port, "GET", f"/v2/app/blobs/{digest}") == 200
     assert store_for_task(second).find_blob_path(digest).read_bytes() == CONTENT
+
+
+def test_stack_image_registry_runs_without_commands_or_client(tmp_path: Path) -> None:
+    work, port, peer_port = tmp_path / "tasks" / "id" / "work", free_port(), free_port()
+    work.mkdir(parents=True)
+    store = StackBlobStore(tmp_path / "stack-images", "shop")
+    store.open()
+    digest = store.put([CONTENT])
+    unused = ("asyncio", "ssl", "swarmbus.cli", "swarmbus.client", "swarmbus.kit.model.specs")
+    with unprivileged_server(work, port, "image", "serve-stacks", port, peer_port, unused=unused):
+        assert is_server_marked(work)
+        assert request(port, "GET", f"/v2/shop/web/blobs/{digest}") == 200
+        assert request(peer_port, "GET", f"/v2/blog/web/blobs/{digest}") == 404

@@ -26,17 +26,18 @@ from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.syntax.image_names import (
     CLUSTER_IMAGES_PORT,
     STACK_IMAGES_PORT,
+    STACK_PEERS_PORT,
     find_image_stack,
     is_stack_name,
     parse_registry_host,
 )
 from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.model.workloads.stack_image_store import PEERS_PORT, STORE_COMMAND, StoreOperation
+from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 
 VERSIONS_LABEL: Final = "swarmbus.versions"
 """Lists the images that a service can be rolled back to."""
-STORE_PORTS: Final = frozenset({CLUSTER_IMAGES_PORT, CLUSTER_IMAGES_PORT + 1, STACK_IMAGES_PORT, PEERS_PORT})
+STORE_PORTS: Final = frozenset({CLUSTER_IMAGES_PORT, CLUSTER_IMAGES_PORT + 1, STACK_IMAGES_PORT, STACK_PEERS_PORT})
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{1,64}|(.*[/@])?sha256:[0-9a-f]{1,63}|@.*")
 """An engine also accepts a prefix of a local image's ID as a name, and a short prefix is easy to guess."""

@@ -14,6 +14,7 @@ SERVE_STACK_IMAGES = ("swarmctl", "image", "serve-stacks")
 CLUSTER_IMAGES_PORT = 4250
 STACK_IMAGES_PORT = 4252
 """The ports on 127.0.0.1 from which a node pulls the images that admins uploaded, and those that belong to stacks."""
+STACK_PEERS_PORT = STACK_IMAGES_PORT + 1
 _STACK_NAME = compile_lazily(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 _PLAIN_COMPONENT = compile_lazily(r"[a-z0-9]+([_.-][a-z0-9]+)*")
 _ESCAPED_PREFIX = "x--"

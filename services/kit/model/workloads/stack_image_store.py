@@ -21,16 +21,13 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import BalanceAlgorithm
-from swarmbus.kit.model.syntax.image_names import SERVE_STACK_IMAGES, STACK_IMAGES_PORT
+from swarmbus.kit.model.syntax.image_names import SERVE_STACK_IMAGES, STACK_IMAGES_PORT, STACK_PEERS_PORT
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.workloads.system_tasks import StackImageStore
 
 SERVICE: Final = "stack-images"
 STORE_COMMAND: Final = ("swarmctl", "image", "stack-store")
 """Runs in a task of the service, followed by a ``StoreOperation``, a stack's name, and for most operations a digest."""
-PEERS_PORT: Final = STACK_IMAGES_PORT + 1
-LIMIT_VARIABLE: Final = "STACK_IMAGES_BYTES"
-"""The service's environment variable that replaces the default limit of each stack."""
 _LOOPBACK: Final = ("127.0.0.1",)
 
 
@@ -61,7 +58,7 @@ def build_store_ports(engines: int, nodes: int) -> tuple[PortConfig, PortConfig]
 
 
 def build_stack_store_spec(name: str = SERVICE) -> ServiceSpec:
-    ports = build_store_ports(STACK_IMAGES_PORT, PEERS_PORT)
+    ports = build_store_ports(STACK_IMAGES_PORT, STACK_PEERS_PORT)
     command = (*SERVE_STACK_IMAGES, *(f'{{{{.Task.Port "{port.name}"}}}}' for port in ports))
     # Disable isolation, because the store must write its images to a directory that outlives the task.
     task = TaskSpec(driver="process", container=ContainerSpec(command=command, isolation="none"))
