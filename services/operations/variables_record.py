@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +40,9 @@ from swarmbus.kit.model.workloads.app_variables import (
 from swarmbus.kit.model.workloads.chosen_port import find_site
 from swarmbus.kit.model.workloads.setting_entries import AppSettings, describe_routing_entry, parse_settings
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value
-from swarmbus.spec.stack.file import StackFile
+
+if TYPE_CHECKING:  # The leader imports this module, and parses no stack files.
+    from swarmbus.spec.stack.file import StackFile
 
 WRITE_ATTEMPTS_MAX: Final = 10
 

@@ -48,7 +48,7 @@ from swarmbus.operations.stored.kinds import (
     STORED_JOURNAL,
     AnyOperationKind,
     Journal,
-    load_operation_kinds,
+    load_operation_kind,
 )
 
 RETRY_MAX_S: Final = 30.0
@@ -163,10 +163,11 @@ class OperationRunner(LeaderRunner[str]):
                 raise errors.Unimplemented(f"manager {node.name} runs an earlier version, which has no operations")
 
     async def _load_kind(self, name: str) -> AnyOperationKind:
-        # Importing the workflows takes long enough to delay heartbeats.
-        self._kinds = self._kinds or await asyncio.to_thread(load_operation_kinds)
         if name not in self._kinds:
-            raise errors.Unimplemented(f"the leader's version has no operation {name[:100]!r}")
+            # Importing a workflow takes long enough to delay heartbeats.
+            if (kind := await asyncio.to_thread(load_operation_kind, name)) is None:
+                raise errors.Unimplemented(f"the leader's version has no operation {name[:100]!r}")
+            self._kinds[name] = kind
         return self._kinds[name]
 
     async def _list(self, context: Context, request: messages.ListOperationsRequest) -> messages.OperationList:

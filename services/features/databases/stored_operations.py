@@ -4,28 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.features.databases.workflows.adoption import ADOPTION
-from swarmbus.features.databases.workflows.archiver_moves import EXPIRE_ARCHIVE, MOVE_ARCHIVER, SWITCH_ARCHIVE
-from swarmbus.features.databases.workflows.changes import CHANGE, CREATION
-from swarmbus.features.databases.workflows.promote import PROMOTION
-from swarmbus.features.databases.workflows.removal import REMOVAL
-from swarmbus.features.databases.workflows.restore import RESTORE
-from swarmbus.features.databases.workflows.rotation import ROTATION
-from swarmbus.features.databases.workflows.upgrade import UPGRADE
 from swarmbus.operations.stored.kinds import OperationsPart
 
 PART: Final = OperationsPart(
-    kinds=(
-        CREATION,
-        CHANGE,
-        REMOVAL,
-        RESTORE,
-        PROMOTION,
-        UPGRADE,
-        ADOPTION,
-        ROTATION,
-        MOVE_ARCHIVER,
-        SWITCH_ARCHIVE,
-        EXPIRE_ARCHIVE,
-    )
+    kinds={
+        "database.create": f"{__package__}.workflows.changes:CREATION",
+        "database.update": f"{__package__}.workflows.changes:CHANGE",
+        "database.rm": f"{__package__}.workflows.removal:REMOVAL",
+        "database.restore": f"{__package__}.workflows.restore:RESTORE",
+        "database.promote": f"{__package__}.workflows.promote:PROMOTION",
+        "database.upgrade": f"{__package__}.workflows.upgrade:UPGRADE",
+        "database.adopt": f"{__package__}.workflows.adoption:ADOPTION",
+        "database.rotate": f"{__package__}.workflows.rotation:ROTATION",
+        "database.move-archiver": f"{__package__}.workflows.archiver_moves:MOVE_ARCHIVER",
+        "database.switch-archive": f"{__package__}.workflows.archiver_moves:SWITCH_ARCHIVE",
+        "database.expire-archive": f"{__package__}.workflows.archiver_moves:EXPIRE_ARCHIVE",
+    }
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.features.recovery.workflows.recover import RECOVERY
 from swarmbus.operations.stored.kinds import OperationsPart
 
-PART: Final = OperationsPart(kinds=(RECOVERY,))
+PART: Final = OperationsPart(kinds={"cluster.recover": f"{__package__}.workflows.recover:RECOVERY"})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.features.volume_backups.workflows.restore_tests import RESTORE_TEST
 from swarmbus.operations.stored.kinds import OperationsPart
 
-PART = OperationsPart(kinds=(RESTORE_TEST,))
+PART = OperationsPart(kinds={"volume.test-restore": f"{__package__}.workflows.restore_tests:RESTORE_TEST"})

@@ -19,7 +19,6 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.runtime_images import RuntimeImage
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import ImageUploadSource, upload_image
-from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path
 from swarmbus.operations.packages.locks import LockedRuntime
 
 
@@ -65,6 +64,8 @@ async def upload_locked_image(
             return
         if offline_remedy:
             raise FailedPrecondition(f"the cluster lacks the runtime {title}: {offline_remedy}")
+        from swarmbus.operations.packages.downloads import MEGABYTE, download_packages, get_package_path  # noqa: PLC0415 - the leader never downloads
+
         await download_packages(missing, title, context.output.print_to_stderr)
         paths.update((each.digest, get_package_path(each)) for each in missing)
         if (size_bytes := sum(each.size_bytes for each in missing)) >= MEGABYTE:

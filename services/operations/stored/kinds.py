@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
+from swarmbus.client.api_part import import_attribute
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -92,12 +93,11 @@ AnyOperationKind = OperationKind[Any, Any, Any]
 
 
 class OperationsPart(FeaturePart, frozen=True, kw_only=True):
-    """The dispatcher loads this part only when it first needs an operation, so the module can import workflows."""
-
     MODULE: ClassVar[str] = "stored_operations"
 
-    kinds: tuple[AnyOperationKind, ...]
+    kinds: Mapping[str, str]
+    """Each ``OperationKind`` as ``MODULE:NAME``, by its name. The leader imports only the workflows that it runs."""
 
 
-def load_operation_kinds() -> dict[str, AnyOperationKind]:
-    return {kind.name: kind for part in load_parts(OperationsPart) for kind in part.kinds}
+def load_operation_kind(name: str) -> AnyOperationKind | None:
+    return next((import_attribute(part.kinds[name]) for part in load_parts(OperationsPart) if name in part.kinds), None)

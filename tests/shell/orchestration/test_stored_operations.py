@@ -112,7 +112,7 @@ class Work:
 def check(run: Any, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Work], Awaitable[None]]], None]:
     def create_work(blog: Blog) -> Work:
         work = Work(blog)
-        monkeypatch.setattr(runner, "load_operation_kinds", lambda: {x.name: x for x in (work.kind, work.admin_kind)})
+        monkeypatch.setattr(runner, "load_operation_kind", {x.name: x for x in (work.kind, work.admin_kind)}.get)
         return work
 
     monkeypatch.setattr(runner, "RETRY_S", 0.01)

@@ -7,6 +7,9 @@ import sys
 
 import pytest
 
+from swarmbus.kit.features import load_parts
+from swarmbus.operations.stored.kinds import OperationsPart, load_operation_kind
+
 
 @pytest.mark.parametrize("module", ["swarmbus.kit.bus.zmq", "tests.support.fakes.memory_bus"])
 def test_bus_import_does_not_load_cryptography_or_zmq(module: str) -> None:
@@ -65,3 +68,21 @@ print(*sorted(set(sys.modules) & {'aiohttp', 'docker', 'requests', 'smtplib', 's
 """
     done = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == ""
+
+
+def test_operation_kinds_are_registered_under_their_own_names() -> None:
+    names = [name for part in load_parts(OperationsPart) for name in part.kinds]
+    assert [kind.name for kind in map(load_operation_kind, names) if kind] == names
+    assert load_operation_kind("os:system") is None
+
+
+def test_leader_deploys_without_stack_file_parser_downloads_or_other_operations() -> None:
+    script = """
+import sys
+import swarmbus.features.applications.release_checks, swarmbus.features.releases.workflows.rollout.rollout
+from swarmbus.operations.stored.kinds import load_operation_kind
+assert load_operation_kind("database.create")
+print(*sys.modules)
+"""
+    loaded = subprocess.check_output([sys.executable, "-P", "-c", script], text=True).split()
+    assert not {"yaml", "urllib.request", "swarmbus.features.databases.workflows.restore"}.intersection(loaded)
