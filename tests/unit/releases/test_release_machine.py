@@ -18,8 +18,16 @@ from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.rollback_data import CurrentMounts
-from swarmbus.kit.model.specs import Dependency, EndpointSpec, Global, PortConfig, RestartPolicy, ServiceSpec
-from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.specs import (
+    Dependency,
+    EndpointSpec,
+    Global,
+    PortConfig,
+    RestartPolicy,
+    ServiceSpec,
+    UpdateConfig,
+)
+from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.issues import Issue
 from tests.support.seeds import SEED
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
@@ -265,6 +273,42 @@ def test_release_ends_in_time_and_succeeds_only_with_running_server(number: int)
         assert swarm.running() or restart.condition is RestartCondition.ANY
     else:
         assert leader.status.state is ReleaseState.FAILED
+
+
+LIVE = "web is live: the new version receives its traffic"
+
+
+@pytest.mark.parametrize("order", [None, *UpdateOrder])
+def test_live_note_follows_last_old_task_and_precedes_end_of_crash_watch(order: UpdateOrder | None) -> None:
+    def record() -> None:
+        is_switched = swarm.images(swarm.running()) == ["v2"] * 3
+        times.setdefault((is_switched, LIVE in leader.notes), swarm.now)
+
+    settings = {"endpoint": PORT, "replicas": 3, "update": UpdateConfig(order=order or UpdateOrder.STOP_FIRST)}
+    swarm, times = start(a_service_spec(**settings)) if order else start(), {}
+    leader = Leader(swarm, a_service_spec(image="v2", **settings), is_app=True)
+    leader.responses, leader.on_pause = {"v1": WORKS, "v2": WORKS}, record
+    assert (leader.run(), leader.notes.count(LIVE)) == (ReleaseState.SUCCEEDED, 1)
+    assert (False, True) not in times
+    assert times[True, True] - times[True, False] < 1
+    assert swarm.now - times[True, True] > 13
+
+
+@pytest.mark.parametrize("response", [BROKEN, REFUSED, SILENT, WORKS])
+def test_live_note_is_omitted_when_task_or_published_port_does_not_work(response: HttpResult) -> None:
+    leader = Leader(start(a_service_spec(endpoint=PORT)), a_service_spec(endpoint=PORT, image="v2"), is_app=True)
+    leader.responses = {"v1": response, "v2": response}
+    if response is WORKS:
+        leader.findings = (Issue(about="web", state="", waits_for="port 80 on n2", port="80/tcp"),)
+    leader.run()
+    assert LIVE not in leader.notes
+
+
+def test_crashes_after_live_note_roll_back_release() -> None:
+    swarm = start(a_service_spec(endpoint=PORT))
+    leader = Leader(swarm, a_service_spec(endpoint=PORT, image="v2"), is_app=True, rolls_back=True)
+    leader.responses, leader.on_pause = {"v1": WORKS, "v2": WORKS}, crash_each(swarm, "v2", 3)
+    assert (leader.run(), leader.notes.count(LIVE)) == (ReleaseState.ROLLED_BACK, 1)
 
 
 def test_port_check_goes_to_newest_task() -> None:

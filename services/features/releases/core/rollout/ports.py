@@ -32,6 +32,7 @@ from swarmbus.kit.model.port_responses import (
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
+from swarmbus.kit.model.workloads.completion import has_health_check
 
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
@@ -98,6 +99,14 @@ class PortChecks:
     @property
     def is_empty(self) -> bool:
         return not self._ports
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether every checked port works. If none is checked, only a health check shows that a task listens."""
+        results = [port.result for port in self._ports]
+        if not results:
+            return has_health_check(self._service.spec)
+        return all(x is not None and x.is_conclusive and not x.problem for x in results)
 
     def record(self, now: float, probe: Probe, result: HttpResult | None) -> None:
         """Record the end of a probe. The result is None if it shows nothing about the version."""

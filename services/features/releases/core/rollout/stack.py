@@ -38,6 +38,7 @@ from swarmbus.features.releases.core.rollout.service_states import (
     Verifying,
 )
 from swarmbus.features.releases.core.rollout.task_checks import TaskChecks
+from swarmbus.features.releases.core.rollout.traffic import TrafficSwitches
 from swarmbus.features.releases.core.steps import has_rollback_state, is_unverified_change
 from swarmbus.features.releases.records import (
     PlanAction,
@@ -79,6 +80,7 @@ class StackProgress:
         """The backing services that a release job no longer waits for."""
         self._announced: set[str] = set()
         self.services = {step.name: ServiceRelease(step, plan, out, hosts) for step in plan.all_steps}
+        self.switches = TrafficSwitches()
         self.superseded = frozenset[str]()
         self.errors: dict[str, SwarmError] = {}
         """The error of each service that failed, in the order in which they were detected."""
@@ -269,6 +271,9 @@ class StackProgress:
         self._judge_each(now, snapshot, [each for each in observed if not each.is_new], can_probe=is_decided)
         self._display.add(each for each in observed if isinstance(each.state, Converging))
         self._display.show(now)
+        if self._plan.is_app and not (self._plan.quiet or self.failures):
+            live = [each.name for each in observed if self.switches.has_become_live(now, snapshot, each)]
+            self._out += (Note(f"{name} is live: the new version receives its traffic") for name in live)
         self._announce_watch()
 
     def _judge_each(
