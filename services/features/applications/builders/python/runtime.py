@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -54,6 +55,8 @@ _LAYOUT: Final = 2
 _EXCLUDED: Final = shutil.ignore_patterns(
     "__pycache__", "test", "tests", "idlelib", "ensurepip", "include", "share", "config-*", "*.a", "site-packages"
 )
+_BATCHES: Final = 4
+"""The number of compiler processes. It is fixed, because bytecode can depend on what a process compiled earlier."""
 _SETUPTOOLS: Final = "setuptools<81"
 """The releases that have pkg_resources, which older packages import without declaring a dependency on it."""
 _IMPORTS_PKG_RESOURCES: Final = re.compile(rb"(?m)^[ \t]*(?:import|from) pkg_resources\b")
@@ -331,10 +334,17 @@ class RuntimeBuilder:
 
     def _compile_bytecode(self, tree: Path, directory: Path) -> None:
         # Omit timestamps from the bytecode, so that it stays valid on nodes, where modification times differ.
-        args = ("-I", "-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash")
-        paths = ("-d", str(directory.relative_to(tree)), str(directory))
-        # Ignore compilation errors, because some packages include example files that don't compile.
-        subprocess.run((self._interpreter.program, *args, *paths), capture_output=True, check=False)
+        args = ("-I", "-X", "utf8", "-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash")
+        files = walk_files(directory, f"{directory.relative_to(tree)}/", without={"__pycache__"})
+        modules = sorted(os.fsencode(each) for each in files if each.endswith(".py"))
+
+        def compile_batch(index: int) -> None:
+            # Ignore compilation errors, because some packages include example files that don't compile.
+            command, names = (self._interpreter.program, *args, "-i", "-"), b"\n".join(modules[index::_BATCHES])
+            subprocess.run(command, input=names, cwd=tree, capture_output=True, check=False)
+
+        with ThreadPoolExecutor(os.cpu_count(), "bytecode") as pool:
+            list(pool.map(compile_batch, range(min(_BATCHES, len(modules)))))
 
 
 def find_site_packages(tree: Path) -> Path:
