@@ -19,6 +19,7 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final
 
@@ -82,12 +83,21 @@ def _measure_rest(store: BlobStore, first: tarfile.TarInfo, others: Iterator[tar
     return size
 
 
+def is_intact(blob: Path) -> bool:
+    """Return whether a stored blob exists, and has the digest in its name."""
+    with suppress(FileNotFoundError), blob.open("rb") as stored:
+        return f"sha256:{hashlib.file_digest(stored, 'sha256').hexdigest()}" == blob.name
+    return False
+
+
 def _store_file(store: BlobStore, member: tarfile.TarInfo, file: IO[bytes]) -> str:
     """Store a file unless an intact blob has the digest in its name, so that an unchanged layer needs no space."""
-    if (named := _BLOB_PATH.fullmatch(member.name)) and (path := store.lease_blob(f"sha256:{named[1]}")):
-        with suppress(FileNotFoundError), path.open("rb") as stored:
-            if hashlib.file_digest(stored, "sha256").hexdigest() == named[1]:
-                return path.name
+    if (
+        (named := _BLOB_PATH.fullmatch(member.name))
+        and (path := store.lease_blob(f"sha256:{named[1]}"))
+        and is_intact(path)
+    ):
+        return path.name
     return store.put(read_chunks(file), member.size)
 
 
@@ -126,19 +136,6 @@ def _store_members(store: BlobStore, stream: IO[bytes], deleted: list[str]) -> t
     if len(parts) != 1:
         raise _invalid_archive_error(f"the archive has {len(parts)} images; save a single image by its tag")
     return parts[0]
-
-
-def read_layer_sizes(archive: IO[bytes]) -> dict[str, int]:
-    """Return the size of each layer, keyed by digest.
-
-    ``archive`` must be in the format of Docker Engine 25 and later, and positioned at its start.
-    """
-    with tarfile.open(fileobj=archive) as source:
-        sizes = {member.name: member.size for member in source}
-        contents = source.extractfile(_CONTENTS)
-        assert contents is not None, "manifest.json must be a regular file"
-        names = dict.fromkeys(name for image in json.load(contents) for name in image["Layers"])
-    return {name.removeprefix("blobs/").replace("/", ":"): sizes[name] for name in names}
 
 
 def find_image(store: BlobStore, image_id: str) -> str:
@@ -196,9 +193,9 @@ def stream_archive_without_blobs(archive: IO[bytes], held: Container[str]) -> It
                 continue
             blob_match = _BLOB_PATH.fullmatch(member.name)
             if blob_match is not None and f"sha256:{blob_match[1]}" in held:
-                yield _encode_tar_symlink(member.name, f"sha256:{blob_match[1]}")
+                yield encode_tar_symlink(member.name, f"sha256:{blob_match[1]}")
             elif blob_match is not None or member.name == _CONTENTS:
-                yield from _encode_tar_entry(member, file)
+                yield from encode_tar_entry(member, file)
             else:
                 yield from _entry_or_link(member, file, held)
     yield bytes(2 * tarfile.BLOCKSIZE)
@@ -215,19 +212,19 @@ def _entry_or_link(member: tarfile.TarInfo, file: IO[bytes], held: Container[str
             content.update(chunk)
             copy.write(chunk)
         if (digest := f"sha256:{content.hexdigest()}") in held:
-            yield _encode_tar_symlink(member.name, digest)
+            yield encode_tar_symlink(member.name, digest)
             return
         copy.seek(0)
-        yield from _encode_tar_entry(member, copy)
+        yield from encode_tar_entry(member, copy)
 
 
-def _encode_tar_entry(member: tarfile.TarInfo, file: IO[bytes]) -> Iterator[bytes]:
+def encode_tar_entry(member: tarfile.TarInfo, file: IO[bytes]) -> Iterator[bytes]:
     yield member.tobuf()
     yield from read_chunks(file)
     yield bytes(-member.size % tarfile.BLOCKSIZE)
 
 
-def _encode_tar_symlink(name: str, target: str) -> bytes:
+def encode_tar_symlink(name: str, target: str) -> bytes:
     link = tarfile.TarInfo(name)
     link.type, link.linkname = tarfile.SYMTYPE, target
     return link.tobuf()

@@ -90,7 +90,9 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
 
     async def build_locally() -> tuple[PackedApplication | NodeImage, BuildResult]:
         await report_masked(on_cluster=False)
-        image, result = await asyncio.to_thread(build_app_image, request, list_command_executables(source.owners))
+        image, result = await asyncio.to_thread(
+            build_app_image, request, list_command_executables(source.owners), may_defer=True
+        )
         return resources.enter_context(image), result
 
     async def build_on_cluster() -> tuple[PackedApplication | NodeImage, BuildResult]:

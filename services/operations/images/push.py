@@ -25,6 +25,7 @@ from swarmbus.addons.images.archive import (
     config_digest_from_archive,
     config_digest_from_manifest,
     find_image,
+    is_intact,
     load_archive,
     stream_archive_without_blobs,
 )
@@ -85,6 +86,8 @@ class ImageUploadSource(NamedTuple):
     """Opens a new stream of the archive on each call."""
     prepare: Callable[[Container[str]], Awaitable[None]] | None = None
     """Set if the content must be fetched before ``opened`` is called. It receives the digests that it can skip."""
+    deferred: frozenset[str] = frozenset()
+    """The layers that ``prepare`` creates from files on this host, if it fetches nothing."""
 
 
 class StreamedImage(NamedTuple):
@@ -190,7 +193,7 @@ async def upload_image(
     # Try the nodes in a stable order, local node first, so that the upload goes to the same node as last time, which
     # already has the unchanged layers.
     candidates = sorted(target.tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
-    if source.prepare is not None and len(candidates) > 1:
+    if isinstance(source, ImageUploadSource) and source.prepare and not source.deferred and len(candidates) > 1:
         candidates = await _put_holders_first(context, source, target._replace(tasks=candidates), local)
     digest = None
     while digest is None:
@@ -386,7 +389,7 @@ async def _upload_to_task(
     if store is not None and isinstance(source, ImageUploadSource):
         await asyncio.to_thread(store.open)
         known = await asyncio.to_thread(find_image, store, source.image_id)
-        stored = None if known else await asyncio.to_thread(lambda: frozenset(store.list_digests()))
+        stored = None if known else await _list_reusable_blobs(store, source)
         notify(stored)
         if stored is not None and source.prepare is not None:
             await source.prepare(stored)
@@ -411,6 +414,14 @@ async def _upload_to_task(
             known = await _upload_via_exec(context, source, target, task, frozenset())
     await _verify_digest(context, source, target, task, known)
     return known
+
+
+async def _list_reusable_blobs(store: BlobStore, source: ImageUploadSource) -> frozenset[str]:
+    """Return the digests in a local store, without the corrupt layers that this upload can replace."""
+    stored = frozenset(await asyncio.to_thread(store.list_digests))
+    layers = list(stored & source.deferred)
+    results = await asyncio.gather(*(asyncio.to_thread(is_intact, store.directory / each) for each in layers))
+    return stored - {each for each, is_good in zip(layers, results, strict=True) if not is_good}
 
 
 async def _verify_digest(

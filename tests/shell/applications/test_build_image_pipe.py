@@ -1,9 +1,10 @@
-"""Tests the leader's copy of an image from a build task to a real store, over simulated exec sessions."""
+"""Tests the copy of an image from a build task or from this host to a real store, over simulated exec sessions."""
 
 from __future__ import annotations
 
 import asyncio
 import io
+import os
 import random
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager
@@ -21,11 +22,15 @@ from swarmbus.features.applications.builders.app_image import PackedApplication,
 from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, StoredImage
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode, open_build
-from swarmbus.kit.errors import InvalidArgument, Unimplemented
+from swarmbus.features.releases.workflows.planning.build import _upload_archive
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unimplemented
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, OutputChunk
 from swarmbus.kit.messages.images import StackStore, StoreTask
+from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.images import push
 from swarmbus.operations.images.push import UploadRejected, iter_compressed_chunks
+from swarmbus.operations.packages.build_cache import get_or_build_directory
 from tests.support.running import run_async
 
 SIZE = 200_000
@@ -38,12 +43,14 @@ class Tasks:
         self.store, self.image, self.uploaded_bytes, self.build_error = store, image, 0, ""
         self._inputs: dict[str, asyncio.Queue[ExecInput]] = {}
 
-    def pipe(self, image_id: str = "") -> StoredImage:
+    def connect(self) -> Context:
         client = AsyncMock(exec=Exec(self))
         client.images.open_stack_store.return_value = StackStore(tasks=(StoreTask(id="store", node_id="n1"),))
         client.tasks.list.return_value = ()
-        context = Context(client, CallbackReporter(None))
-        return run_async(pipe_image(context, "build", image_id or self.image.image_id, "site"))
+        return Context(client, CallbackReporter(None))
+
+    def pipe(self, image_id: str = "") -> StoredImage:
+        return run_async(pipe_image(self.connect(), "build", image_id or self.image.image_id, "site"))
 
     async def call(self, _: object, item: ExecInput) -> None:
         self._inputs[item.conversation_id].put_nowait(item)
@@ -103,6 +110,63 @@ def test_image_pipe_rejects_other_image_than_planned(tasks: Tasks) -> None:
 def test_image_pipe_reports_lost_build_instead_of_truncated_archive(tasks: Tasks) -> None:
     tasks.build_error = "the node is gone"
     assert tasks.pipe() == StoredImage(interruption="the node is gone")
+
+
+def pack_with_runtime(directory: Path, code: str) -> PackedApplication:
+    def cache(key: str, fill: Any) -> Path:
+        return get_or_build_directory(directory / "cache", key, SystemClock(), fill)
+
+    (directory / "app").write_text(code)
+    return pack_files(directory, ["app"], {"x86_64": [directory / "runtime"]}, cache=cache)
+
+
+@pytest.fixture
+def library(tmp_path: Path) -> Path:
+    """The only file of a runtime that was packed before."""
+    (tmp_path / "runtime").mkdir()
+    (path := tmp_path / "runtime/library").write_bytes(random.Random(2).randbytes(SIZE))
+    with pack_with_runtime(tmp_path, "first") as image:
+        assert not image.deferred
+    return path
+
+
+@pytest.mark.usefixtures("library")
+def test_deferred_runtime_is_packed_only_for_store_that_lacks_it(tasks: Tasks, tmp_path: Path) -> None:
+    for code, is_held in (("second", False), ("third", True)):
+        with pack_with_runtime(tmp_path, code) as image:
+            run_async(_upload_archive(tasks.connect(), image, "site"))
+            with image.open_archive() as archive:
+                assert (len(archive.read()) < SIZE, tasks.uploaded_bytes < SIZE) == (is_held, is_held)
+            with pack_files(tmp_path, ["app"], {"x86_64": [tmp_path / "runtime"]}) as uncached:
+                assert image.image_id == uncached.image_id
+
+
+@pytest.mark.usefixtures("library")
+def test_deferred_runtime_replaces_corrupt_local_layer(
+    tasks: Tasks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = StoreTask(id="store", node_id="n1")
+    monkeypatch.setattr(push, "_open_cluster_store", AsyncMock(return_value=push._UploadTarget([task], 1)))
+    monkeypatch.setattr(push, "_find_local_image_store", lambda *_: (task, tasks.store))
+    with pack_with_runtime(tmp_path, "second") as image:
+        (layer,) = (tasks.store.directory / each for each in image.deferred)
+        layer.write_text("corrupt")
+        run_async(_upload_archive(tasks.connect(), image, ""))
+    assert layer.stat().st_size > SIZE
+
+
+def test_deferred_runtime_is_not_reused_when_file_changes_with_same_size_and_time(
+    library: Path, tmp_path: Path
+) -> None:
+    with pack_with_runtime(tmp_path, "same") as old:
+        before = library.stat()
+        while library.stat().st_ctime_ns == before.st_ctime_ns:
+            library.write_bytes(bytes(SIZE))
+        os.utime(library, ns=(before.st_atime_ns, before.st_mtime_ns))
+        with pack_with_runtime(tmp_path, "same") as new:
+            assert new.image_id != old.image_id
+        with pytest.raises(FailedPrecondition, match="was changed during the deployment"):
+            old.pack_deferred(())
 
 
 def test_no_node_can_build_when_leader_lacks_method() -> None:

@@ -45,12 +45,14 @@ def find_system_requirements(files: Iterable[Path], uploaded: Container[str]) ->
 
 def select_binaries(directory: Path, names: Iterable[str]) -> dict[str, Path]:
     """Return the compiled executables and libraries among a directory's files, by name."""
-    paths = ((name, directory / name) for name in names)
     return {
         name: path
-        for name, path in paths
-        if (_LIBRARY_NAME.search(name) or (os.access(path, os.X_OK) and not _DESKTOP_PROGRAM.search(name)))
-        and not path.is_symlink()
+        for name in names
+        if (
+            _LIBRARY_NAME.search(name)
+            or (os.access(f"{directory}/{name}", os.X_OK) and not _DESKTOP_PROGRAM.search(name))
+        )
+        and not (path := directory / name).is_symlink()
         and (binary := read_binary_platform(path)) is not None
         and binary.system != "Windows"
     }

@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
+from swarmbus.features.applications.builders.app_image import ChunkCache, PackedApplication, pack_files
 from swarmbus.features.applications.builders.binaries import check_binaries, check_native_modules, select_binaries
 from swarmbus.features.applications.builders.build_step import (
     find_file_with_text,
@@ -117,7 +117,9 @@ def check_app_binaries(
         request.report(f"warning: {warning}")
 
 
-def pack_app_files(directory: Path, files: Sequence[str], toolchains: Sequence[Toolchain]) -> PackedApplication:
+def pack_app_files(
+    directory: Path, files: Sequence[str], toolchains: Sequence[Toolchain], cache: ChunkCache | None = None
+) -> PackedApplication:
     """Pack an application's files with the runtimes and task variables of its toolchains."""
     own = [name for name in files if not name.startswith(f"{RUNTIME_CHANGES}/")]
     changes = [directory / RUNTIME_CHANGES] if len(own) < len(files) else []
@@ -127,6 +129,7 @@ def pack_app_files(directory: Path, files: Sequence[str], toolchains: Sequence[T
         {architecture: [*trees, *changes] for architecture, trees in _merge_runtimes(toolchains).items()},
         env={name: value for each in toolchains for name, value in each.task_env.items()},
         path=[name for each in toolchains for name in each.task_path],
+        cache=cache,
     )
 
 

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.app_image import PackedApplication
 from swarmbus.features.applications.builders.architectures import describe_executables, lacks_python
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
+from swarmbus.operations.packages.build_cache import get_or_build_directory
 
 
 def build_app_image(
-    request: BuildRequest, executables: Iterable[str], extra: Sequence[Toolchain] = ()
+    request: BuildRequest, executables: Iterable[str], extra: Sequence[Toolchain] = (), *, may_defer: bool = False
 ) -> tuple[PackedApplication, BuildResult]:
-    """Build an image. The ``extra`` toolchains only affect the build commands."""
+    """Build an image. The ``extra`` toolchains only affect the build commands.
+
+    With ``may_defer``, the archive is incomplete until ``pack_deferred`` is called.
+    """
+
+    def cache_chunks(key: str, fill: Callable[[Path], None]) -> Path:
+        return get_or_build_directory(request.cache / "chunks", key, request.clock, fill, is_rebuilt=request.no_cache)
+
     toolchains = packaging.prepare_toolchains(request)
     built, files = packaging.build_app_files(request, [*toolchains, *extra])
     packaging.check_app_binaries(request, built, files, toolchains)
-    image = packaging.pack_app_files(built, files, toolchains)
+    image = packaging.pack_app_files(built, files, toolchains, cache_chunks if may_defer else None)
     return image, BuildResult(
         image_id=image.image_id,
         platforms=image.platforms,

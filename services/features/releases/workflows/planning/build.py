@@ -6,6 +6,7 @@ runs that image, which must be built and pushed separately.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -13,7 +14,6 @@ from typing import IO, ClassVar, NamedTuple, Protocol, TextIO
 
 from msgspec import Struct, field
 
-from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.build_records import BuildRecord, pack_build
 from swarmbus.features.releases.core.build_log import BuildLog
@@ -46,6 +46,14 @@ class ImageArchive(Protocol):
 
     @property
     def platforms(self) -> tuple[Platform, ...]: ...
+
+    @property
+    def layer_sizes(self) -> Mapping[str, int]: ...
+
+    @property
+    def deferred(self) -> frozenset[str]: ...
+
+    def pack_deferred(self, held: Container[str]) -> None: ...
 
     def open_archive(self) -> AbstractContextManager[IO[bytes]]: ...
 
@@ -275,17 +283,16 @@ async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple
 
 
 async def _upload_archive(context: Context, program: ImageArchive, stack: str) -> tuple[int, str]:
-    with program.open_archive() as archive:
-        sizes = read_layer_sizes(archive)
+    sizes = program.layer_sizes
 
     def report_upload_size(held: Container[str] | None) -> None:
         missing = sum(size for layer, size in sizes.items() if held is not None and layer not in held)
         if missing >= REPORTED_UPLOAD_BYTES:
             context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
-    return await push.upload_image(
-        context, push.ImageUploadSource(program.image_id, program.open_archive), notify=report_upload_size, stack=stack
-    )
+    prepare = partial(asyncio.to_thread, program.pack_deferred) if program.deferred else None
+    source = push.ImageUploadSource(program.image_id, program.open_archive, prepare, program.deferred)
+    return await push.upload_image(context, source, notify=report_upload_size, stack=stack)
 
 
 def specs_for_plan(
