@@ -46,6 +46,7 @@ PARTIAL_RELEASES_MAX: Final = 20
 """The number of partial releases that it retains in addition, so that they never displace earlier code."""
 REJECTION_S: Final = 600.0
 """How long after a rejected or superseded deployment the same user's rollback counts as the reaction to it."""
+BASELINE_SOURCE: Final = "existing services"
 MIGRATION_SOURCE: Final = "migration from Docker Swarm"
 RELEASE_STACK_LABEL: Final = "swarmbus.release.stack"
 RELEASE_STATE_LABEL: Final = "swarmbus.release.state"

@@ -12,8 +12,13 @@ from msgspec.structs import replace
 from swarmbus import DeployFailed, deploy_directory, deploy_stack
 from swarmbus.cli.subcommands.why import format_diagnosis
 from swarmbus.client.images import with_image
-from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
-from swarmbus.features.releases.records import REJECTION_S, ReleaseState, decode_releases, encode_release
+from swarmbus.features.releases.records import (
+    BASELINE_SOURCE,
+    REJECTION_S,
+    ReleaseState,
+    decode_releases,
+    encode_release,
+)
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver

@@ -7,8 +7,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
-from swarmbus.features.releases.records import ReleasePlan, ReleaseRecord, ReleaseState, decode_releases
+from swarmbus.features.releases.records import (
+    BASELINE_SOURCE,
+    ReleasePlan,
+    ReleaseRecord,
+    ReleaseState,
+    decode_releases,
+)
 from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.control import UPDATE_SERVICE
 from swarmbus.kit.model.objects import Resource, Service, Task

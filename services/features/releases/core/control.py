@@ -37,6 +37,7 @@ from swarmbus.features.releases.messages import (
     StartReleaseRequest,
 )
 from swarmbus.features.releases.records import (
+    BASELINE_SOURCE,
     PARTIAL_RELEASES_MAX,
     REJECTION_S,
     RELEASE_KIND,
@@ -350,7 +351,7 @@ def _select_expired(earlier: Sequence[ReleaseRecord], new: Release) -> list[Rele
 
 
 def _counts_toward_share(record: ReleaseRecord, operator: User) -> bool:
-    is_baseline = record.release.source == rollback_targets.BASELINE_SOURCE and record.author is not None
+    is_baseline = record.release.source == BASELINE_SOURCE and record.author is not None
     return is_own_release(record, operator) or (is_baseline and record.user_key == operator.public_key)
 
 

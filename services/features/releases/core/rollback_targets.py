@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.permissions.dropped_grants import limit_grants, li
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.releases.core.plan_validation import OPERATOR_SPECS_MAX
 from swarmbus.features.releases.records import (
+    BASELINE_SOURCE,
     MIGRATION_SOURCE,
     Authorship,
     PlanAction,
@@ -50,7 +51,6 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction_checks import is_being_updated
 
-BASELINE_SOURCE: Final = "existing services"
 _ALLOCATED_PORTS_MAX: Final = 100
 _STABLE_S: Final = 60.0
 _UNFINISHED_CODES: Final = frozenset({Code.DEADLINE_EXCEEDED, Code.CONFLICT, Code.UNAUTHENTICATED})

@@ -30,7 +30,6 @@ from swarmbus.kit.messages.deployments import (
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
 from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
-from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
@@ -174,9 +173,12 @@ def _validate_secret(payload: StackSecretOrConfig, certificates: Iterable[str]) 
     annotations, data = Annotations(name=payload.name, labels=payload.labels), payload.data or b""
     spec = SecretSpec(annotations=annotations, templating=payload.templating, driver=payload.driver)
     errors.reject(validate_secret_spec(replace(spec, data=data)))
-    if payload.name.lower() in certificates and not payload.driver.name and (reason := find_certificate_problem(data)):
-        hint = "put the chain and its key into one PEM file"
-        raise errors.InvalidArgument.at("data", f"is not a certificate with its key: {reason}", hint=hint)
+    if payload.name.lower() in certificates and not payload.driver.name:
+        from swarmbus.kit.model.security.certificates import find_certificate_problem  # noqa: PLC0415 - a slow import
+
+        if reason := find_certificate_problem(data):
+            hint = "put the chain and its key into one PEM file"
+            raise errors.InvalidArgument.at("data", f"is not a certificate with its key: {reason}", hint=hint)
     return spec
 
 

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
-from swarmbus.features.releases.core.rollback_targets import BASELINE_SOURCE
 from swarmbus.features.releases.records import (
+    BASELINE_SOURCE,
     REJECTION_S,
     Release,
     ReleasePlan,
