@@ -25,9 +25,9 @@ from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.elf_edits import add_library_path
 from swarmbus.operations.packages import build_tools, uv
 from swarmbus.operations.packages.conda_archives import unpack_package
-from swarmbus.operations.packages.elf_edits import add_library_path
 from swarmbus.operations.packages.interpreter_sources import (
     ensure_app_interpreter,
     ensure_node_interpreter,

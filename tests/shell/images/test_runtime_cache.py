@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bz2
 import io
 import os
 import platform
@@ -83,8 +84,25 @@ def test_runtime_is_installed_for_its_final_path_without_link_scripts(node: Node
     assert not (prefix / "linked").exists()
     statuses = [each.stat() for each in (prefix, *prefix.rglob("*"))]
     assert {each.st_uid for each in statuses} == {os.geteuid()}
-    assert {stat.S_IMODE(each.st_mode) for each in statuses} == {0o755, 0o644}
+    assert {stat.S_IMODE(each.st_mode) for each in statuses} == {0o755}
     assert not list(node.directory.glob(".*"))
+
+
+def test_runtime_omits_development_files_but_keeps_licenses_and_data(node: Node) -> None:
+    unused = {"include/a.h", "lib/liba.a", "share/man/man1/a.1", "lib/python3.13/test/a.py", "share/terminfo/a/adm3"}
+    needed = {"share/doc/a/COPYING", "lib/tk8.6/license.terms", "share/zoneinfo/UTC", "share/terminfo/x/xterm"}
+    needed |= {"lib/tcn.so", "lib/test_decoding.so", "lib/libsqlite3.so.0", "bin/ssh", "lib/python3.13/unittest/a.py"}
+    tool = node.packages.add_package("tool", dict.fromkeys(unused | needed, ""))
+    library = node.packages.add_package("libpython", {"lib/libpython3.so": ""})
+    prefix = node.install(build_image(tools=Runtime(packages=(tool, library))))["tools"]
+    assert {str(each.relative_to(prefix)) for each in prefix.rglob("*") if each.is_file()} == needed
+
+
+def test_runtime_has_libpython_when_program_links_it(node: Node) -> None:
+    program = Path("/bin/true").read_bytes().replace(b"libc.so.6", b"libpython").decode(errors="surrogateescape")
+    tool = node.packages.add_package("tool", {"bin/tool": program})
+    library = node.packages.add_package("libpython", {"lib/libpython3.so": ""})
+    assert (node.install(build_image(tools=Runtime(packages=(tool, library))))["tools"] / "lib/libpython3.so").exists()
 
 
 def test_runtime_is_installed_once_for_concurrent_tasks_and_other_images(node: Node) -> None:
@@ -135,6 +153,8 @@ def test_invalid_runtime_is_rejected_and_leaves_no_files(node: Node) -> None:
     cases = [
         (build_image(tools=node.packages.add_file("broken-1.0-0.conda", b"not a package")), "cannot install"),
         (build_image(tools=node.packages.add_package("link", {}, {"up": "../.."})), "points outside|cannot install"),
+        (build_image(tools=node.packages.add_package("up", {"../a": "a"})), "outside the package"),
+        (build_image(tools=node.packages.add_file("bare-1.0-0.tar.bz2", bz2.compress(bytes(1024)))), "lacks info/"),
         (build_image(tools=replace(good, file_name="../good-1.0-0.tar.bz2")), "not a valid runtime image"),
         (build_image(tools=replace(runtime, appended={"../packages/appended.json": "x"})), "no such file"),
         (build_image(tools=replace(runtime, appended={"absent": "x"})), "no such file"),

@@ -45,8 +45,9 @@ class PackageDirectory:
         with tarfile.open(fileobj=packed, mode="w:bz2") as archive:
             for path, text in {**info, **files}.items():
                 member = tarfile.TarInfo(path)
-                member.size, member.mode = len(text.encode()), mode
-                archive.addfile(member, io.BytesIO(text.encode()))
+                content = text.encode(errors="surrogateescape")
+                member.size, member.mode = len(content), mode
+                archive.addfile(member, io.BytesIO(content))
             for path, target in links.items():
                 member = tarfile.TarInfo(path)
                 member.type, member.linkname = tarfile.SYMTYPE, target

@@ -353,7 +353,7 @@ class AppCache(ImageCache):
 
         from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members  # noqa: PLC0415
 
-        partial_dir = self._create_partial_dir(self._layers_dir)
+        partial_dir, checked = self._create_partial_dir(self._layers_dir), set[PurePosixPath]()
         with TemporaryFile(dir=self._layers_dir) as packed:
             source.download_and_verify("blobs", digest, packed, source.sizes[digest] if source.stack else None)
             packed.seek(0)
@@ -365,7 +365,7 @@ class AppCache(ImageCache):
                 ) as archive:
                     for member in iter_members(archive):
                         budget.add(member.name, member.size)
-                        _extract_tar_member(archive, member, partial_dir, budget)
+                        _extract_tar_member(archive, member, partial_dir, budget, checked)
             except tarfile.TarError as error:
                 raise Rejected(f"{source.display_name} is not a valid application: {error}") from error
         try:
@@ -514,19 +514,27 @@ def _detect_host_libc() -> str:
 
 
 def _extract_tar_member(
-    archive: tarfile.TarFile, member: tarfile.TarInfo, folder: Path, budget: UnpackLimitTracker
+    archive: tarfile.TarFile,
+    member: tarfile.TarInfo,
+    folder: Path,
+    budget: UnpackLimitTracker,
+    checked: set[PurePosixPath],
 ) -> None:
-    """Extract a file or link that stays inside the directory. Raises Rejected for anything else."""
+    """Extract a file or link that stays inside the directory. Raises Rejected for anything else.
+
+    ``checked`` has the directories of earlier members. They remain directories, because no member replaces a path.
+    """
     path = PurePosixPath(member.name)
     if path.is_absolute() or ".." in path.parts or not path.parts:
         raise Rejected(f"an application file is outside the application's directory: {member.name}")
     target = folder / path
-    for parent in reversed(target.relative_to(folder).parents[:-1]):
+    for parent in () if path.parent in checked else reversed(path.parents[:-1]):
         if (folder / parent).is_symlink():
             raise Rejected(f"an application file is below a symbolic link: {member.name}")
         if not (folder / parent).is_dir():
             budget.add_directory()
             (folder / parent).mkdir(mode=0o755)
+    checked.add(path.parent)
     if member.issym():
         link = PurePosixPath(member.linkname)
         if link.is_absolute() or os.path.normpath(path.parent / link).startswith(".."):

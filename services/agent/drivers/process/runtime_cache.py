@@ -25,7 +25,6 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryFile, mkdtemp
 from typing import Final
@@ -56,12 +55,13 @@ from swarmbus.kit.wire.codec import prepare_type
 
 RUNTIME_LIMITS: Final = Limits(8 << 30, 200_000)
 INSTALL_TIMEOUT_S: Final = 900.0
-SPACE_FACTOR: Final = 6
+SPACE_FACTOR: Final = 5
 """An installation needs about this many times the size of its packages."""
 PREFIX_BYTES_MAX: Final = 200
 """Compiled files of conda packages have 255 bytes of space for the path of the installation."""
 ERROR_BYTES_MAX: Final = 500
 _INSTALLER: Final = Path(__file__).with_name("runtime_installer.py")
+_PACKAGE: Final = Path(__file__).parents[3]
 _STACK_PREFIX: Final = "stack-"
 _NAME_LENGTH: Final = 32
 
@@ -159,8 +159,7 @@ class RuntimeCache(ImageCache):
                 self._run_installer(source, staging, self.get_path(name))
                 _take_over_files(staging, self._limits, source.display_name)
                 check_unpacked_directory(staging / "prefix", self._limits, source.display_name)
-                remove_tree(str(staging / "cache"))  # This leaves less for the flush to write.
-                remove_tree(str(staging / "packages"))
+                remove_tree(str(staging / "packages"))  # This leaves less for the flush to write.
                 sync_file_system(self._directory)
                 (staging / "prefix").rename(self.get_path(name))
                 sync_directory(self._directory)
@@ -191,17 +190,15 @@ class RuntimeCache(ImageCache):
                 self._staging.remove(staging)
 
     def _run_installer(self, source: RegistryRepository, staging: Path, prefix: Path) -> None:
-        rattler = find_spec("rattler")
-        if rattler is None or rattler.origin is None:
-            raise Rejected(f"cannot install {source.display_name}: py-rattler is missing; reinstall swarmbus")
-        library = Path(rattler.origin).parent
         command: tuple[str, ...] = (sys.executable, "-P", str(_INSTALLER), str(staging), str(prefix))
         if not find_missing_requirement(self._no_sandbox):
             uid = derive_user_id(f"installer of {prefix.name}")
             os.chown(staging, uid, uid)
             # An installed node loads this package from its state directory, which the sandbox lacks.
-            command = (*build_confined_helper_command(uid, staging, visible=(library, _INSTALLER)), *command)
-        env = {"PATH": SYSTEM_PATH, "PYTHONPATH": str(library.parent), "HOME": str(staging), "TMPDIR": str(staging)}
+            command = (*build_confined_helper_command(uid, staging, visible=(_PACKAGE,)), *command)
+        # With another HOME, Python wouldn't find the dependencies of a `pip install --user`.
+        modules = os.pathsep.join((str(_PACKAGE.parent), *filter(os.path.isabs, sys.path)))
+        env = {"PATH": SYSTEM_PATH, "PYTHONPATH": modules, "HOME": str(staging), "TMPDIR": str(staging)}
         env |= {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
         # The installer stops when its input closes, and a sandbox stops with its parent. Neither outlives the agent.
         with (

@@ -3,13 +3,15 @@
 The packages are in ``STAGING/packages``, with ``Runtime.appended`` in the optional file ``appended.json``. The result is
 ``STAGING/prefix``, which works only after it is renamed to PREFIX, because many installed files contain that path.
 
-The agent runs this file as a script, because py-rattler is large and can crash at exit, and because untrusted packages
-need a sandbox. It imports nothing from swarmbus. If its standard input is a pipe, it stops when that pipe is closed.
+The agent runs this file as a script, because untrusted packages need a sandbox. If its standard input is a pipe, it
+stops when that pipe is closed.
+
+Tasks only run a runtime's programs, so debugging information and the files in ``_UNUSED`` aren't installed.
 """
 
-import asyncio
 import json
 import os
+import re
 import resource
 import signal
 import stat
@@ -20,15 +22,37 @@ import zipfile
 from contextlib import suppress
 from pathlib import Path
 
+from swarmbus.kit.runtime.conda_package import extract_package, locate_member, replace_in_c_strings, write_entry_points
+from swarmbus.kit.runtime.host.executable_headers import read_elf_requirements
+
 MEMORY_BYTES_MAX = 4 << 30
-_UNUSED_MODULES = r"/(test|tests|idlelib|turtledemo|tkinter|ensurepip|pydoc_data)/"
+_UNUSED = re.compile(
+    r"""(?!.*(?i:licen[cs]e|copying|copyright|notice)[^/]*$)(
+        # Only compilers and linkers read these.
+        include/ | lib/(pkgconfig|cmake|pgxs)/ | lib/.*\.a$ | (bin/)?\w+-conda-linux-gnu[-/](bin/)?ld$
+        | share/python_compiler_compat/ | bin/ecpg$ | etc/conda/test-files/
+        # Tasks are only clients of SSH, and use only the libraries of Kerberos and LDAP.
+        | (bin|libexec)/sshd | etc/moduli$ | bin/ldap | sbin/(kadmin|kdb5|kprop|krb5) | lib/krb5/plugins/kdb/
+        # Most of these 3,000 files describe hardware terminals. psql also works without a description.
+        | share/terminfo/\w+/(?!(?i:alacritty|ansi|contour|cygwin|dumb|eterm|foot|ghostty|gnome|iterm|kitty|konsole|linux
+            |mintty|mlterm|ms-|nsterm|putty|rio|rxvt|screen|st|terminator|tmux|vscode|vt|wezterm|xterm))
+        # These are manuals.
+        | (share/)?man/ | share/(doc|gtk-doc|info)/
+        # These are Python's tests, its installer of pip, and its desktop toolkit.
+        | lib/python3[^/]+/((test|ensurepip|idlelib|tkinter|turtledemo)/ | lib-dynload/_(test|tkinter))
+        | lib/(lib)?(tcl|tk)\d | lib/(itcl|tdbc[a-z]*|thread|sqlite)\d[\d.]*/ | bin/(idle|tclsh|wish)[\d.]*$
+    )""",
+    re.VERBOSE,
+)
+_UNUSED_MODULES = r"/(test|tests|pydoc_data|pycparser|barman)/"
+"""These need no bytecode. Barman runs only after a node is downgraded to 0.4.0, and then compiles at each start."""
 
 
 def _install_runtime(staging: Path, final_prefix: Path) -> None:
     appended, prefix = staging / "packages" / "appended.json", staging / "prefix"
     files = sorted(set((staging / "packages").iterdir()) - {appended})
     wheels = [each for each in files if each.suffix == ".whl"]
-    asyncio.run(_install_conda_packages([each for each in files if each not in wheels], staging, final_prefix))
+    _install_conda_packages([each for each in files if each not in wheels], prefix, final_prefix)
     libraries = [each for each in prefix.glob("lib/python3.*") if not each.is_symlink() and (each / "os.py").exists()]
     if wheels and len(libraries) != 1:
         raise ValueError("a runtime with wheels needs exactly one Python")
@@ -50,25 +74,29 @@ def _append_text(prefix: Path, name: str, text: str) -> None:
         file.write(text.encode())
 
 
-async def _install_conda_packages(files: list[Path], staging: Path, final_prefix: Path) -> None:
-    from rattler import Client, Config, RepoDataRecord, install  # noqa: PLC0415 - the agent imports this module too
+def _install_conda_packages(files: list[Path], prefix: Path, final_prefix: Path) -> None:
+    python = next((found[1] for each in files if (found := re.match(r"python-(\d+\.\d+)", each.name))), "")
+    prefix.mkdir()
+    # conda-forge's Python depends on libpython, but its executable contains a copy of that library.
+    for is_optional, file in sorted((bool(re.match(r"libpython-\d", each.name)), each) for each in files):
+        if is_optional and not _needs_libpython(prefix):
+            continue
+        extracted = extract_package(file, prefix, lambda x: "" if _UNUSED.match(x) else locate_member(x, python))
+        if not extracted.is_complete:
+            raise ValueError(f"{file.name} lacks info/paths.json, or a file that it lists")
+        for path, placeholder, is_binary in extracted.prefixed:
+            replace = replace_in_c_strings if is_binary else bytes.replace
+            path.write_bytes(replace(path.read_bytes(), placeholder.encode(), bytes(final_prefix)))
+        write_entry_points(extracted.entry_points, prefix, str(final_prefix))
 
-    # All packages are local files, so this client makes no request. The default client can't be created without CA
-    # certificates, which a sandbox and some hosts lack.
-    unused_client = Client.from_config(Config.from_toml("tls-no-verify = true"))
-    await install(
-        [await RepoDataRecord.from_package_archive(each) for each in files],
-        staging / "prefix",
-        cache_dir=staging / "cache",
-        execute_link_scripts=False,
-        show_progress=False,
-        client=unused_client,
-        alternative_target_prefix=final_prefix,
-    )
+
+def _needs_libpython(prefix: Path) -> bool:
+    binaries = (each for each in (*prefix.glob("bin/*"), *prefix.glob("lib/**/*.so*")) if each.is_file())
+    return any(name.startswith("libpython") for each in binaries for name in read_elf_requirements(each)[1])
 
 
 def _compile_modules(prefix: Path, library: Path, final_prefix: Path) -> None:
-    """Write bytecode now, because tasks can't. Without it, each start of a Python program compiles all of its modules."""
+    """Write the bytecode that the packages lack, because tasks can't, and would compile those modules at each start."""
     options = ("-qq", "-x", _UNUSED_MODULES, "--invalidation-mode", "unchecked-hash")
     paths = ("-s", str(prefix), "-p", str(final_prefix), str(library))
     command = (str(prefix / "bin" / library.name), "-I", "-m", "compileall", *options, *paths)
@@ -97,12 +125,11 @@ def _main(staging: str, final_prefix: str) -> int:
         threading.Thread(target=_stop_when_input_closes, daemon=True).start()
     try:
         _install_runtime(Path(staging), Path(final_prefix))
-    except Exception as error:  # noqa: BLE001 - the errors of py-rattler have no common base class
+    except Exception as error:  # noqa: BLE001 - the errors of the archive formats have no common base class
         sys.stderr.write(f"{' '.join(str(error).split()) or type(error).__name__}\n")
-        sys.stderr.flush()
         return 1
     return 0
 
 
 if __name__ == "__main__":
-    os._exit(_main(*sys.argv[1:]))  # py-rattler can crash while the interpreter shuts down.
+    sys.exit(_main(*sys.argv[1:]))

@@ -24,10 +24,10 @@ from swarmbus.features.applications.builders.runtime_libraries import SUPPLIED_L
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
+from swarmbus.kit.runtime.elf_edits import add_library_path
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
-from swarmbus.operations.packages.elf_edits import add_library_path
 
 MIRROR_VARIABLE: Final = "NODEJS_ORG_MIRROR"
 DEFAULT_MIRROR: Final = "https://nodejs.org/dist"

@@ -21,10 +21,10 @@ from swarmbus.features.applications.cluster_builds.jobs import BuildResult, Dock
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.workloads.build_tasks import SCRATCH_DIR
+from swarmbus.kit.runtime.elf_edits import replace_library_path
 from swarmbus.operations.packages.build_tools import download_tool
 from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY, remove_unused_libraries
 from swarmbus.operations.packages.conda_runtimes import CondaRecipe
-from swarmbus.operations.packages.elf_edits import replace_library_path
 from swarmbus.operations.packages.runtime_request import RuntimeRequest
 
 LOGIN_SECRET: Final = "docker-config"
