@@ -44,13 +44,14 @@ from swarmbus.features.applications.builders.python.workspace import Workspace, 
 from swarmbus.features.applications.builders.runtime_libraries import SUPPLIED_LIBRARIES
 from swarmbus.features.applications.detection.python import WHITENOISE_VARIABLE, find_supplied_servers
 from swarmbus.kit.errors import InvalidArgument, Unavailable
+from swarmbus.kit.runtime.elf_edits import strip_debug_sections
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
 from swarmbus.operations.packages.interpreter_sources import MIRROR_HINT, ensure_node_interpreter
 from swarmbus.operations.packages.interpreters import Interpreter
 from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import UvFailed
 
-_LAYOUT: Final = 2
+_LAYOUT: Final = 3
 """The version of the cache layout. Change it whenever a code change makes the same inputs produce other files."""
 _EXCLUDED: Final = shutil.ignore_patterns(
     "__pycache__", "test", "tests", "idlelib", "ensurepip", "include", "share", "config-*", "*.a", "site-packages"
@@ -319,7 +320,9 @@ class RuntimeBuilder:
         name = self._interpreter.program.name
 
         def fill(tree: Path) -> None:
-            shutil.copytree(source, tree, symlinks=True, ignore=_EXCLUDED, dirs_exist_ok=True)
+            shutil.copytree(
+                source, tree, symlinks=True, ignore=_EXCLUDED, copy_function=_copy_stripped, dirs_exist_ok=True
+            )
             for script in (tree / "bin").iterdir():
                 if script.name != name:
                     script.unlink()
@@ -362,6 +365,12 @@ def _imports_setuptools_module(files: Iterable[Path], target: Target) -> bool:
     contents = (each.read_bytes() for each in files if each.is_file() and "setuptools" not in each.parts)
     relevant = (each for each in contents if b"pkg_resources" in each or b"distutils" in each)
     return any(pattern.search(content) for content in relevant for pattern in patterns)
+
+
+def _copy_stripped(source: str, target: str) -> None:
+    strip_debug_sections(content := bytearray(Path(source).read_bytes()))
+    Path(target).write_bytes(content)
+    shutil.copymode(source, target)
 
 
 def _link_or_copy(source: str, target: str) -> None:
