@@ -26,8 +26,8 @@ from tests.support.third_party.database_runtimes import install_runtime
 MISSING = minimal_root.MISSING or ssh_machine.MISSING
 pytestmark = [*MARKS, pytest.mark.skipif(MISSING != "", reason=MISSING)]
 ORDERS = "select string_agg(id::text, ',' order by id) from orders"
-UNUSED = ("libtk", "wish", "_tkinter", "pgxml")
-"""No task loads Tk, which needs X11, or the extension xml2, which lacks libxslt in PostgreSQL 16."""
+UNUSED = "pgxml"
+"""No task loads the extension xml2, which lacks libxslt in PostgreSQL 16."""
 GLIBC = re.compile(r"(lib(c|m|dl|rt|pthread|util|resolv|anl)|.*ld-linux[\w-]*)\.so\.\d")
 
 
@@ -140,3 +140,11 @@ def test_file_finds_its_magic_database_after_relocation(tmp_path: Path) -> None:
     runtime = install_runtime(Engine.POSTGRES, 18)
     with MinimalRoot(tmp_path / "root") as root:
         assert root.run(runtime / "bin/file", "--brief", runtime / "bin/postgres").stdout.startswith("ELF")
+
+
+def test_runtime_is_small_and_has_valid_bytecode_for_patroni() -> None:
+    runtime = install_runtime(Engine.POSTGRES, 18)
+    assert sum(each.lstat().st_size for each in runtime.rglob("*")) < 230e6
+    command = (runtime / "bin/python", "-IBv", "-c", "import patroni.ha, patroni.api, psycopg2")
+    log = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert set(re.findall(r"code object from .*\.(pyc?)\b", log)) == {"pyc"}

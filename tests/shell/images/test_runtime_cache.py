@@ -105,6 +105,11 @@ def test_runtime_has_libpython_when_program_links_it(node: Node) -> None:
     assert (node.install(build_image(tools=Runtime(packages=(tool, library))))["tools"] / "lib/libpython3.so").exists()
 
 
+def test_runtime_gets_shared_path_from_last_package_by_name(node: Node) -> None:
+    packages = tuple(node.packages.add_package(name, {"shared": name}) for name in ("b", "c", "a" + "larger" * 9))
+    assert (node.install(build_image(tools=Runtime(packages=packages)))["tools"] / "shared").read_text() == "c"
+
+
 def test_runtime_is_installed_once_for_concurrent_tasks_and_other_images(node: Node) -> None:
     first, second = (node.packages.add_package(name, {"name": name}) for name in ("first", "second"))
     cache, image = node.open_cache(), node.upload(build_image(tools=first))

@@ -19,13 +19,17 @@ import subprocess
 import sys
 import threading
 import zipfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from swarmbus.kit.runtime.conda_package import extract_package, locate_member, replace_in_c_strings, write_entry_points
 from swarmbus.kit.runtime.host.executable_headers import read_elf_requirements
 
 MEMORY_BYTES_MAX = 4 << 30
+THREADS_MAX = 4
 _UNUSED = re.compile(
     r"""(?!.*(?i:licen[cs]e|copying|copyright|notice)[^/]*$)(
         # Only compilers and linkers read these.
@@ -75,19 +79,38 @@ def _append_text(prefix: Path, name: str, text: str) -> None:
 
 
 def _install_conda_packages(files: list[Path], prefix: Path, final_prefix: Path) -> None:
+    """Install packages in parallel. If several have the same path, the last one in ``files`` supplies it."""
     python = next((found[1] for each in files if (found := re.match(r"python-(\d+\.\d+)", each.name))), "")
-    prefix.mkdir()
+    owners, overlapping = dict[str, Path](), set[Path]()
+
+    def locate(name: str) -> str:
+        return "" if _UNUSED.match(name) else locate_member(name, python)
+
+    def claim(file: Path, name: str) -> str:
+        if (path := locate(name)) and (owner := owners.setdefault(path, file)) != file:
+            overlapping.update((owner, file))
+            return ""
+        return path
+
     # conda-forge's Python depends on libpython, but its executable contains a copy of that library.
-    for is_optional, file in sorted((bool(re.match(r"libpython-\d", each.name)), each) for each in files):
-        if is_optional and not _needs_libpython(prefix):
-            continue
-        extracted = extract_package(file, prefix, lambda x: "" if _UNUSED.match(x) else locate_member(x, python))
-        if not extracted.is_complete:
-            raise ValueError(f"{file.name} lacks info/paths.json, or a file that it lists")
-        for path, placeholder, is_binary in extracted.prefixed:
-            replace = replace_in_c_strings if is_binary else bytes.replace
-            path.write_bytes(replace(path.read_bytes(), placeholder.encode(), bytes(final_prefix)))
-        write_entry_points(extracted.entry_points, prefix, str(final_prefix))
+    optional = {each for each in files if re.match(r"libpython-\d", each.name)}
+    largest_first = sorted(set(files) - optional, key=os.path.getsize, reverse=True)
+    prefix.mkdir()
+    with ThreadPoolExecutor(min(THREADS_MAX, os.cpu_count() or 1)) as threads:
+        list(threads.map(lambda x: _install_package(x, prefix, final_prefix, partial(claim, x)), largest_first))
+    for file in files:
+        if file in overlapping or (file in optional and _needs_libpython(prefix)):
+            _install_package(file, prefix, final_prefix, locate)
+
+
+def _install_package(file: Path, prefix: Path, final_prefix: Path, locate: Callable[[str], str]) -> None:
+    extracted = extract_package(file, prefix, locate)
+    if not extracted.is_complete:
+        raise ValueError(f"{file.name} lacks info/paths.json, or a file that it lists")
+    for path, placeholder, is_binary in extracted.prefixed:
+        replace = replace_in_c_strings if is_binary else bytes.replace
+        path.write_bytes(replace(path.read_bytes(), placeholder.encode(), bytes(final_prefix)))
+    write_entry_points(extracted.entry_points, prefix, str(final_prefix))
 
 
 def _needs_libpython(prefix: Path) -> bool:
