@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPException
+from itertools import compress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -211,15 +212,18 @@ def _extract_pip(directory: Path) -> None:
 
 def _list_missing_packages(packages: Sequence[LockedPackage]) -> list[LockedPackage]:
     """Return the packages that are absent from the cache or corrupt, and mark the others as used."""
-    missing = []
-    for package in {each.sha256: each for each in packages}.values():
+
+    def is_missing(package: LockedPackage) -> bool:
         path = get_package_path(package)
-        if path.is_file() and _hash_file(path) == package.sha256:
-            with suppress(OSError):  # The cache may be read-only.
-                os.utime(path)
-        else:
-            missing.append(package)
-    return missing
+        if not path.is_file() or _hash_file(path) != package.sha256:
+            return True
+        with suppress(OSError):  # The cache may be read-only.
+            os.utime(path)
+        return False
+
+    unique = {each.sha256: each for each in packages}.values()
+    with ThreadPoolExecutor(os.cpu_count(), "checksums") as pool:
+        return list(compress(unique, pool.map(is_missing, unique)))
 
 
 def _add_to_cache(file: Path, package: LockedPackage, hint: str) -> None:
