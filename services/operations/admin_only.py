@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 
@@ -25,8 +26,10 @@ async def fetch_admin_only(context: Context, specs: Collection[ServiceSpec]) -> 
     if not is_needed or await context.get_role() is not UserRole.ADMIN:
         return HOST_ACCESS_ONLY
     client = context.client
-    cluster, services = await client.clusters.get(), await client.services.list()
-    system = find_system_secrets(cluster.spec, services, await client.secrets.list(), await client.volumes.list())
+    cluster, services, secrets, volumes = await asyncio.gather(
+        client.clusters.get(), client.services.list(), client.secrets.list(), client.volumes.list()
+    )
+    system = find_system_secrets(cluster.spec, services, secrets, volumes)
     current = [each.spec for each in services]
     trusted = _find_trusted([*current, *specs], system)
     return AdminOnly(system, trusted, trusted - _find_trusted(current, system))

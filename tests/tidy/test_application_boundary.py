@@ -40,6 +40,12 @@ def test_release_checks_load_no_builder_planner_or_command() -> None:
     assert [name for name in modules if re.match(r"swarmbus.*\.(builders|packages|planning|cli)\b", name)] == []
 
 
+def test_deploy_command_loads_no_cryptography_or_control_api() -> None:
+    code = "import sys, swarmbus.features.applications.cli.deploy; print(*sys.modules)"
+    modules = subprocess.check_output((sys.executable, "-c", code), text=True).split()
+    assert [name for name in modules if re.match(r"cryptography|swarmbus.*\.control\.services", name)] == []
+
+
 def test_releases_interface_does_not_grow() -> None:
     """Extend an exported operation or type instead of exporting another helper."""
     files = list((ROOT / "services/features/releases/interface").rglob("[!_]*.py"))

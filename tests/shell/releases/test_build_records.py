@@ -112,7 +112,7 @@ def test_deployment_continues_when_log_cannot_be_saved(
 def test_operator_versions_reach_only_confined_builds_and_operators(run: Any) -> None:
     async def test(blog: Blog) -> None:
         async def select(*, on_cluster: bool, is_confined: bool) -> str:
-            build: Any = SimpleNamespace(owners=[blog.spec("web")], is_confined=is_confined)
+            build: Any = SimpleNamespace(owners=[blog.spec("web")], is_confined=is_confined, _pins={})
             build.fetch_pins = partial(planning.SourceBuild.fetch_pins, build)
             return (await select_pins(Context(blog.client, CallbackReporter(None)), build, on_cluster=on_cluster))[
                 "a#0"

@@ -29,8 +29,10 @@ from swarmbus.operations.context import Context
 
 async def is_open_to_operators(context: Context, source: SourceBuild) -> bool:
     """Return whether operators may supply a build's variables, versions, and cache. A confined service can be admin-only."""
+    if not source.is_confined:
+        return False
     admin_only = await fetch_admin_only(context, source.owners)
-    return source.is_confined and (await context.is_operator() or not any(map(admin_only.describe, source.owners)))
+    return await context.is_operator() or not any(map(admin_only.describe, source.owners))
 
 
 async def select_variables(

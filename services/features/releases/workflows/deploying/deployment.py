@@ -59,6 +59,7 @@ from swarmbus.features.releases.workflows.planning.planner import prepare_deploy
 from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.stack.build_history import collect_build_logs, save_builds
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
@@ -302,8 +303,6 @@ class Deployment:
             with suppress(Unimplemented):
                 started = await context.client.releases.start(plan)
         if started is None:
-            from swarmbus.features.releases.workflows.rollout.rollout import Rollout  # noqa: PLC0415 - rarely needed
-
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
             await save_builds(context, plan.stack, builds, is_update=self.options.updates_runtimes)

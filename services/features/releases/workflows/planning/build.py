@@ -86,6 +86,7 @@ class SourceBuild(Struct, frozen=True):
     existing: Collection[ServiceSpec] = ()
     scope: HintScope | None = None
     log: BuildLog = field(default_factory=BuildLog)
+    _pins: dict[bool, dict[str, str]] = field(default_factory=dict)
 
     @property
     def stack(self) -> str:
@@ -100,7 +101,9 @@ class SourceBuild(Struct, frozen=True):
         return self.scope.format_deploy_command(self.stack) if self.scope else ""
 
     async def fetch_pins(self, context: Context, *, needs_trust: bool) -> dict[str, str]:
-        return await fetch_pins(context, self.owners, needs_trust=needs_trust)
+        if needs_trust not in self._pins:
+            self._pins.update(await fetch_pins(context, self.owners, needs_trust=needs_trust))
+        return dict(self._pins[needs_trust])
 
 
 class DockerfileBuild(NamedTuple):
@@ -290,7 +293,10 @@ async def _upload_archive(context: Context, program: ImageArchive, stack: str) -
         if missing >= REPORTED_UPLOAD_BYTES:
             context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
-    prepare = partial(asyncio.to_thread, program.pack_deferred) if program.deferred else None
+    async def pack(held: Container[str]) -> None:
+        await asyncio.to_thread(program.pack_deferred, held)
+
+    prepare = pack if program.deferred else None
     source = push.ImageUploadSource(program.image_id, program.open_archive, prepare, program.deferred)
     return await push.upload_image(context, source, notify=report_upload_size, stack=stack)
 

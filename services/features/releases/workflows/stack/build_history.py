@@ -49,18 +49,25 @@ async def save_builds(context: Context, stack: str, records: Iterable[BuildRecor
                 )
 
 
-async def fetch_pins(context: Context, owners: Sequence[ServiceSpec], *, needs_trust: bool) -> dict[str, str]:
+async def fetch_pins(
+    context: Context, owners: Sequence[ServiceSpec], *, needs_trust: bool
+) -> dict[bool, dict[str, str]]:
     """Return the versions in the image that these services run, or else in their last release that has a record.
 
-    ``needs_trust`` skips the records that an operator could influence.
+    ``needs_trust`` skips the records that an operator could influence. The result is keyed by that flag, and always
+    includes False, which needs no further request.
     """
     stack, names = owners[0].annotations.labels.get(STACK_LABEL, ""), {each.annotations.name for each in owners}
     images = [x.spec.task.container.image for x in await list_stack_services(context, stack) if x.name in names]
+    found: dict[bool, dict[str, str]] = {}
     with suppress(Unimplemented, PermissionDenied):  # A viewer can plan, but can't read the records.
         good = [each for each in await context.client.releases.list(stack) if each.state is ReleaseState.SUCCEEDED]
         images += (image for each in reversed(good) for name, image in each.images.items() if name in names)
         for digest in filter(None, dict.fromkeys(split_image(each)[2] for each in images)):
             records = await context.client.releases.list_builds(stack, [digest])
-            if usable := [each for each in records if each.is_trusted or not needs_trust]:
-                return max(usable, key=lambda each: each.after_release).unpack_pins()
-    return {}
+            for key in {False, True} - found.keys():
+                if usable := [each for each in records if each.is_trusted or not key]:
+                    found[key] = max(usable, key=lambda each: each.after_release).unpack_pins()
+            if needs_trust in found:
+                break
+    return {False: {}, needs_trust: {}, **found}
