@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from swarmbus.features.databases.core.member_record import ANY_MEMBER
+from swarmbus.features.databases.core.member_names import ANY_MEMBER
 from swarmbus.features.databases.records import MEMBERS
 from tests.chaos.databases import Fault, Harm, Kind, inject
 from tests.support.nodes.database_cluster import MARKS, missing

@@ -21,7 +21,9 @@ from functools import cache
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from loguru import Logger, Message, Record
+    from datetime import datetime
+
+    from loguru import Logger, Record
 
 LEVELS = {
     "debug": "DEBUG",
@@ -121,13 +123,22 @@ def load_logger() -> Logger:
     from loguru import logger  # noqa: PLC0415
 
     logger.remove()
-    logger.add(_write_to_stderr, level=0, format=lambda _: "{message}", catch=False)
+    logger.add(
+        lambda each: _write_to_stderr(_output.line(each.record)), level=0, format=lambda _: "{message}", catch=False
+    )
     return logger
 
 
-def _write_to_stderr(message: Message) -> None:
+def write_text_line(event: LogEvent) -> None:
+    """A sink for small programs that log no crashes. loguru imports asyncio and ssl, which take several megabytes."""
+    from datetime import datetime  # noqa: PLC0415 - only this sink needs it
+
+    _write_to_stderr(_format_text_line(event, datetime.now().astimezone()))
+
+
+def _write_to_stderr(text: str) -> None:
     with suppress(OSError, ValueError):  # Ignore errors, so that a closed log stream doesn't stop the process.
-        sys.stderr.write(_output.line(message.record))
+        sys.stderr.write(text)
         sys.stderr.flush()
 
 
@@ -135,16 +146,21 @@ def _write_to_stderr(message: Message) -> None:
 
 
 def _format_as_text(record: Record) -> str:
-    fields: dict[str, Field] = record["extra"]["fields"]
-    formatted = "".join(f" {name}={_quote_if_needed(value)}" for name, value in fields.items())
-    head = f"{_format_record_time(record)} {record['level'].name:<8} {_output.process} {_output.node} {record['extra']['part']}"
-    return f"{head}: {record['message']}{formatted}\n{_format_traceback(record)}"
+    event = LogEvent(record["level"].name, record["extra"]["part"], record["message"], record["extra"]["fields"])
+    return _format_text_line(event, record["time"]) + _format_traceback(record)
+
+
+def _format_text_line(event: LogEvent, time: datetime) -> str:
+    """Format an event without its traceback."""
+    formatted = "".join(f" {name}={_quote_if_needed(value)}" for name, value in event.fields.items())
+    head = f"{time.isoformat(timespec='milliseconds')} {event.level:<8} {_output.process} {_output.node} {event.part}"
+    return f"{head}: {event.message}{formatted}\n"
 
 
 def _format_as_json(record: Record) -> str:
     """Format a record as one JSON object per line, for log collectors."""
     entry = {
-        "time": _format_record_time(record),
+        "time": record["time"].isoformat(timespec="milliseconds"),
         "level": record["level"].name.lower(),
         "process": _output.process,
         "node": _output.node,
@@ -161,10 +177,6 @@ def _format_for_journald(record: Record) -> str:
     """Prefix each line with its priority, which ``journalctl -p`` filters by."""
     priority = f"<{_PRIORITIES[record['level'].name]}>"
     return "".join(priority + line for line in _format_as_text(record).splitlines(keepends=True))
-
-
-def _format_record_time(record: Record) -> str:
-    return record["time"].isoformat(timespec="milliseconds")
 
 
 def _format_traceback(record: Record) -> str:

@@ -10,14 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.logins import hash_password
-from swarmbus.features.databases.core.member_record import (
-    ANY_MEMBER,
-    MARKER_FILE,
-    RETIRED_FILE,
-    UNUSABLE_FILE,
-    MemberNote,
-    encode,
-)
+from swarmbus.features.databases.core.member_names import ANY_MEMBER, MARKER_FILE, RETIRED_FILE, UNUSABLE_FILE
+from swarmbus.features.databases.core.member_record import MemberNote, encode
 from swarmbus.features.databases.core.task_output import parse_connections
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
 from swarmbus.features.databases.programs.server.postgres_logins import build_verifier

@@ -8,13 +8,19 @@ import shutil
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, TRUSTED_EXTENSIONS
 from swarmbus.features.databases.records import EmptyOrigin
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, CRASHES_FACT, UNRECOVERABLE_EXIT_CODE
+from swarmbus.features.databases.task_contract import (
+    APP_PASSWORD_FILE,
+    CRASHES_FACT,
+    RUN_DIRECTORY,
+    UNRECOVERABLE_EXIT_CODE,
+)
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD, PROGRAM, DatabaseServer
 from tests.support.hosts import small_disk
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
@@ -52,6 +58,8 @@ def test_server_has_safe_defaults_and_follows_memory_limit(shared: DatabaseServe
 def test_server_accepts_tls_without_requiring_it(shared: DatabaseServer) -> None:
     query = "select ssl from pg_stat_ssl where pid = pg_backend_pid()"
     assert [shared.query(query, database=f"dbname=app sslmode={x}") for x in ("require", "disable")] == ["t", "f"]
+    assert (shared.work_dir / RUN_DIRECTORY / "server.pem").stat().st_mode & 0o777 == 0o600
+    assert "/cryptography/" not in Path(f"/proc/{shared.process.pid}/maps").read_text()
 
 
 def test_roles_have_only_their_own_access(shared: DatabaseServer) -> None:

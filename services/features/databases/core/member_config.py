@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from swarmbus.features.databases.core.member_record import MEMBER_NAMES, get_member_name
+from swarmbus.features.databases.core.member_names import MEMBER_NAMES, get_member_name
 from swarmbus.features.databases.core.server_tuning import (
     CLIENT_AUTHENTICATION,
     MEMBER_GROUP,

@@ -1,7 +1,7 @@
 """Defines the record and the notes that the members of a database share, and the rules that protect commits.
 
 Both the member's program and the Patroni plugin use this module. The plugin runs in the runtime's Python, so this module
-imports only the standard library.
+imports only the standard library and ``member_names.py``.
 
 Every acknowledged commit is on two of the three members. So the better of any two copies has all of them, provided that
 neither can still receive WAL, and that no two histories share a timeline number. A member leads without a second copy
@@ -18,17 +18,12 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final, NamedTuple
 
-MEMBER_NAMES: Final = ("member_1", "member_2", "member_3")
-"""Each slot's name in Patroni, which is also that of its replication slot and of its connection to the primary."""
-SEED_NAME: Final = MEMBER_NAMES[0]
-ANY_MEMBER: Final = f"ANY 1 ({','.join(MEMBER_NAMES)})"
-"""The value of ``synchronous_standby_names`` wherever Patroni would choose ``*`` or nothing."""
-MARKER_FILE: Final = "member.json"
-"""The file in a member's volume with its ``Marker``. It is outside the data directory, so backups don't have it."""
-UNUSABLE_FILE: Final = "needs-clone"
-"""Exists in a member's volume while its copy must neither start nor vote, such as during a rewind."""
-RETIRED_FILE: Final = "retired-generations"
-"""The file in slot 1's volume with a line for each generation whose data a single server has taken over."""
+from swarmbus.features.databases.core.member_names import (
+    ANY_MEMBER,
+    MEMBER_NAMES,
+    SEED_NAME,
+)
+
 _UNKNOWN_LEADER: Final = "unknown"
 
 
@@ -82,10 +77,6 @@ class Electorate(NamedTuple):
     leader: str
     voters: list[str]
     quorum: int
-
-
-def get_member_name(slot: int) -> str:
-    return MEMBER_NAMES[slot - 1]
 
 
 def round_free_bytes(free_bytes: int) -> int:

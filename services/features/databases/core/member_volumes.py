@@ -12,12 +12,15 @@ Invariants:
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from swarmbus.features.databases.core.member_record import MemberNote, get_member_name
+from swarmbus.features.databases.core.member_names import get_member_name
 from swarmbus.features.databases.task_contract import ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.value import Value
+
+if TYPE_CHECKING:
+    from swarmbus.features.databases.core.member_record import MemberNote
 
 SEED_SLOT: Final = 1
 CAUGHT_UP_BYTES: Final = 16 << 20

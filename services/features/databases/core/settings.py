@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from difflib import get_close_matches
 from typing import Final, NamedTuple
 
 from swarmbus.features.databases.records import Database, Engine
@@ -120,6 +119,8 @@ def find_setting_problems(engine: Engine, settings: Mapping[str, str]) -> Iterat
     allowed = ALLOWED_SETTINGS[engine]
     for name, text in settings.items():
         if name not in allowed:
+            from difflib import get_close_matches  # noqa: PLC0415 - a running server doesn't need it
+
             similar = get_close_matches(name[:80], allowed, n=1, cutoff=0.85)
             hint = f"did you mean {similar[0]}?" if similar else f"choose from {', '.join(sorted(allowed))}"
             yield Problem(path="settings", reason=f"cannot be changed for {engine}", value=name[:80], hint=hint)

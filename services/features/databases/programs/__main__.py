@@ -11,6 +11,10 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+if __name__ == "__main__":
+    # msgspec and shutil import these only if they exist. The programs use none of them, and run for months.
+    sys.modules.update(dict.fromkeys(("typing_extensions", "bz2", "lzma")))  # type: ignore[arg-type]  # None blocks an import
+
 from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE, Program
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, SwarmError
 

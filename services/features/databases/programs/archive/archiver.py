@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -48,7 +47,7 @@ from swarmbus.features.databases.core.archive_warnings import LAG_MAX_S, Archive
 from swarmbus.features.databases.programs.archive import storage
 from swarmbus.features.databases.programs.archive.base_backups import take_backup
 from swarmbus.features.databases.programs.archive.files import Archive, LackOfSpace
-from swarmbus.features.databases.programs.archive.requests import Caller, RequestListener
+from swarmbus.features.databases.programs.archive.requests import Caller, RequestListener, wake_listener
 from swarmbus.features.databases.programs.archive.restore import DamagedBackup, RestoredPosition
 from swarmbus.features.databases.programs.archive.restore_check import check_restore
 from swarmbus.features.databases.programs.archive.tools import Tools
@@ -87,8 +86,7 @@ _CALLER_STALL_S: Final = 600.0
 _log = Log("archiver")
 
 
-@dataclass
-class _Waiter:
+class _Waiter(msgspec.Struct):
     caller: Caller
     arrived_at: float
     heartbeat: Heartbeat | None = None
@@ -284,6 +282,7 @@ class Archiver:
             _log.info("base backup started")
             spare_bytes = sum(each.stored_bytes for each in schedule.select_spare_backups(manifest, self._coverage))
             self._backup = self._threads.submit(take_backup, self._tools, self._archive, manifest, spare_bytes)
+            self._backup.add_done_callback(wake_listener)
             for waiter in waiters:
                 waiter.is_served = True
         if self._test is None:
@@ -307,6 +306,7 @@ class Archiver:
             _log.info("test restore started")
             scratch = self._work_dir / "restore-test"
             self._test = self._threads.submit(check_restore, self._tools, self._archive.root, scratch, heartbeat)
+            self._test.add_done_callback(wake_listener)
             for waiter in waiters:
                 waiter.is_served = True
 

@@ -11,12 +11,11 @@ from typing import NoReturn
 import msgspec
 
 from swarmbus.features.databases.core.archive_manifest import parse_lsn
-from swarmbus.features.databases.programs.archive.archiver import Archiver
 from swarmbus.features.databases.programs.archive.files import describe_archive
 from swarmbus.features.databases.programs.archive.requests import Request, send_request
 from swarmbus.features.databases.programs.archive.server_session import build_client_variables
 from swarmbus.features.databases.programs.archive.tools import Tools
-from swarmbus.features.databases.programs.server.task import decode_variable, get_runtime, get_variable, read_password
+from swarmbus.features.databases.programs.environment import decode_variable, get_runtime, get_variable, read_password
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_VARIABLE,
     ARCHIVER_PASSWORD_FILE,
@@ -30,6 +29,8 @@ from swarmbus.kit.runtime import log
 
 
 def run_archive(arguments: Sequence[str]) -> int:
+    from swarmbus.features.databases.programs.archive.archiver import Archiver  # noqa: PLC0415 - requests don't need it
+
     _reject_arguments(arguments)
     settings = decode_variable(SETTINGS_VARIABLE, ArchiverSettings)
     if settings.history_days < 0:
@@ -37,6 +38,7 @@ def run_archive(arguments: Sequence[str]) -> int:
     tools = Tools(get_runtime(RUNTIME), build_client_variables(settings, read_password(ARCHIVER_PASSWORD_FILE)))
     tempfile.tempdir = str(Path.cwd())  # The node deletes it with the task, even after a kill.
     log.set_up("archiver", "info")
+    log.set_log_sink(log.write_text_line)
     signal.signal(signal.SIGTERM, _exit)
     Archiver(settings, tools, Path(get_variable(ARCHIVE_VARIABLE)), Path.cwd()).run()
 

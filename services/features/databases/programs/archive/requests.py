@@ -59,6 +59,13 @@ def send_request(request: Request) -> str:
     return reply.message
 
 
+def wake_listener(*_: object) -> None:
+    """Make ``RequestListener.accept`` return without a caller. Any thread can call this."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(0)
+        connection.connect(SOCKET_FILE)
+
+
 class Caller:
     """A command that waits for the outcome of its request."""
 

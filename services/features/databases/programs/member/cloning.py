@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from swarmbus.features.databases.core.member_record import get_member_name
+from swarmbus.features.databases.core.member_names import get_member_name
 from swarmbus.features.databases.core.member_volumes import SEED_SLOT, Space, find_space_for_clone
 from swarmbus.features.databases.core.server_tuning import MIB
 from swarmbus.features.databases.programs.member.marker import inspect_volume, set_unusable, write_marker

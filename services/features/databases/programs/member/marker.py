@@ -7,7 +7,7 @@ import shutil
 import msgspec
 
 from swarmbus.features.databases.core.member_config import WAL_LIMIT_FILE
-from swarmbus.features.databases.core.member_record import MARKER_FILE, MEMBER_NAMES, RETIRED_FILE, UNUSABLE_FILE
+from swarmbus.features.databases.core.member_names import MARKER_FILE, MEMBER_NAMES, RETIRED_FILE, UNUSABLE_FILE
 from swarmbus.features.databases.core.member_volumes import Marker, Volume
 from swarmbus.features.databases.programs.server.postgres_origins import check_major_version
 from swarmbus.features.databases.programs.server.postgres_process import PRIVATE, run_postgres

@@ -11,10 +11,12 @@ from contextlib import suppress
 from typing import Final
 
 from swarmbus.features.databases.core.member_config import get_member_role
-from swarmbus.features.databases.core.member_record import MemberNote, get_member_name
+from swarmbus.features.databases.core.member_names import get_member_name
+from swarmbus.features.databases.core.member_record import MemberNote
+from swarmbus.features.databases.programs.environment import decode_variable, read_password
 from swarmbus.features.databases.programs.member.marker import inspect_volume
 from swarmbus.features.databases.programs.server.postgres_logins import build_verifier
-from swarmbus.features.databases.programs.server.task import ServerTask, decode_variable, read_password
+from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import MEMBERS
 from swarmbus.features.databases.task_contract import MEMBER_API_PORT, MEMBER_PASSWORD_FILE, SLOT_VARIABLE
 from swarmbus.kit.errors import InvalidArgument

@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 
 from swarmbus.features.databases.core.member_config import WAL_LIMIT_FILE, get_member_role
-from swarmbus.features.databases.core.member_record import MEMBER_NAMES, MemberNote
+from swarmbus.features.databases.core.member_names import MEMBER_NAMES
+from swarmbus.features.databases.core.member_record import MemberNote
 from swarmbus.features.databases.core.member_volumes import (
     CAUGHT_UP_BYTES,
     STALLED_S,

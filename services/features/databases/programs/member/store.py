@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.features.databases.core import member_record
+from swarmbus.features.databases.core import member_names, member_record
 from swarmbus.features.databases.core.member_record import MemberNote, MemberRecord
 from swarmbus.features.databases.core.member_volumes import SEED_SLOT, Peers
-from swarmbus.features.databases.programs.server.task import get_variable
+from swarmbus.features.databases.programs.environment import get_variable
 from swarmbus.features.databases.records import MEMBERS
 from swarmbus.kit import portable
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE, LeaseAction, LeaseReply, LeaseRequest
@@ -48,7 +48,7 @@ class SharedState:
     @property
     def voters(self) -> list[str]:
         """The record's voters, without the other members that don't vote yet."""
-        waiting = {member_record.get_member_name(slot) for slot, note in self.notes.items() if note.is_seed}
+        waiting = {member_names.get_member_name(slot) for slot, note in self.notes.items() if note.is_seed}
         return [each for each in self.record.voters if each not in waiting]
 
     @property

@@ -28,6 +28,7 @@ from swarmbus.features.databases.core.member_config import (
 )
 from swarmbus.features.databases.core.member_volumes import Step, choose_member_step, describe_retirement
 from swarmbus.features.databases.core.server_tuning import choose_retained_wal_bytes
+from swarmbus.features.databases.programs.environment import get_variable
 from swarmbus.features.databases.programs.member import processes
 from swarmbus.features.databases.programs.member.cloning import clone_primary, finish_interrupted_clone
 from swarmbus.features.databases.programs.member.marker import inspect_volume, take_over, write_marker
@@ -52,7 +53,7 @@ from swarmbus.features.databases.programs.server.postgres_setup import (
     set_up_roles,
 )
 from swarmbus.features.databases.programs.server.process import STOP_SIGNALS, Stopped, raise_on_stop_signals
-from swarmbus.features.databases.programs.server.task import build_environment, describe_exit, get_variable, log
+from swarmbus.features.databases.programs.server.task import build_environment, describe_exit, log
 from swarmbus.features.databases.programs.server.volume import find_origin_to_fill, measure_directory
 from swarmbus.features.databases.task_contract import ORIGIN_VARIABLE, ROLE_FACT, MemberRole
 from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted, SwarmError, Unavailable

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from swarmbus.features.databases.core.member_config import API_USER
-from swarmbus.features.databases.core.member_record import get_member_name
+from swarmbus.features.databases.core.member_names import get_member_name
 from swarmbus.features.databases.core.member_space import FULL_BYTES, FULL_S, choose_standby_with_space
 from swarmbus.features.databases.programs.member.member_task import MemberTask
 from swarmbus.features.databases.programs.member.monitor import list_standbys

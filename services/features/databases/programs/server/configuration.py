@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmbus.features.databases.core.logins import derive_password, hash_password
-from swarmbus.features.databases.programs.server.task import ServerTask, read_password
+from swarmbus.features.databases.programs.environment import read_password
+from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import Configuration, Role
 from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,

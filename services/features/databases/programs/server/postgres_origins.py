@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, assert_never
 
 from swarmbus.features.databases.core.server_tuning import MIB
+from swarmbus.features.databases.programs.environment import get_runtime, get_variable
 from swarmbus.features.databases.programs.server.application_code import (
     remove_application_code,
     restore_application_code,
@@ -23,14 +24,7 @@ from swarmbus.features.databases.programs.server.postgres_process import (
     write_client_authentication,
 )
 from swarmbus.features.databases.programs.server.postgres_setup import create_database, create_extension, set_up_roles
-from swarmbus.features.databases.programs.server.task import (
-    ServerTask,
-    find_user_name,
-    get_runtime,
-    get_variable,
-    log,
-    run_tool,
-)
+from swarmbus.features.databases.programs.server.task import ServerTask, find_user_name, log, run_tool
 from swarmbus.features.databases.programs.server.volume import (
     lock_volume,
     measure_directory,

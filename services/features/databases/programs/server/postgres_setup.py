@@ -12,10 +12,11 @@ from typing import Final
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, TRUSTED_EXTENSIONS
 from swarmbus.features.databases.core.server_tuning import MEMBER_GROUP, READER_ROLE
 from swarmbus.features.databases.core.settings import TIMEOUTS
+from swarmbus.features.databases.programs.environment import read_password
 from swarmbus.features.databases.programs.server.configuration import lock_configuration
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
 from swarmbus.features.databases.programs.server.postgres_logins import build_password_clause, set_up_logins
-from swarmbus.features.databases.programs.server.task import ServerTask, log, read_password
+from swarmbus.features.databases.programs.server.task import ServerTask, log
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, ARCHIVE_SLOT, ARCHIVER_ROLE, SUPERUSER
 from swarmbus.features.databases.task_contract import ARCHIVER_PASSWORD_FILE
 from swarmbus.kit.errors import InvalidArgument

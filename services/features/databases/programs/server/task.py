@@ -9,11 +9,10 @@ import subprocess
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, TypeVar
-
-import msgspec
+from typing import Final
 
 from swarmbus.features.databases.core.server_tuning import Disk, choose_memory_bytes
+from swarmbus.features.databases.programs.environment import decode_variable, get_runtime, get_variable
 from swarmbus.features.databases.task_contract import (
     CRASHES_FACT,
     DATA_VARIABLE,
@@ -24,7 +23,7 @@ from swarmbus.features.databases.task_contract import (
     STATUS_FILE,
     ServerSettings,
 )
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.workloads.task_reports import StatusReport, StatusWarning, encode_status_report
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
@@ -34,7 +33,6 @@ START_POLL_INTERVAL_S: Final = 0.05
 _STATUS_AGE_MAX_S: Final = 300.0
 _CRASHES_MAX: Final = 20
 _INHERITED_VARIABLES: Final = ("PATH", "HOME", "TERM", "USER", "LOGNAME", "LD_PRELOAD")
-_T = TypeVar("_T")
 
 
 class ServerTask:
@@ -88,23 +86,6 @@ class ServerTask:
         write_atomic(Path(STATUS_FILE), encode_status_report(report), mode=0o644)
 
 
-def get_variable(name: str) -> str:
-    if not (value := os.environ.get(name)):
-        raise FailedPrecondition(f"${name} is not set; this program runs only in the task of a database's server")
-    return value
-
-
-def decode_variable(name: str, kind: type[_T]) -> _T:
-    try:
-        return msgspec.json.decode(get_variable(name), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"${name} is invalid: {error}") from None
-
-
-def get_runtime(name: str) -> Path:
-    return Path(get_variable(f"SWARMBUS_RUNTIME_{name.upper()}"))
-
-
 def find_user_name() -> str:
     """Return the name of this task's user, which initdb requires. Raises FailedPrecondition."""
     try:
@@ -114,14 +95,6 @@ def find_user_name() -> str:
             f"user ID {os.getuid()} has no passwd entry, because the task has neither a sandbox nor nss_wrapper; run "
             "`supervisor doctor` on its node to see what the sandbox needs"
         ) from None
-
-
-def read_password(file_name: str) -> str:
-    password = Path(get_variable("SWARMBUS_SECRETS_DIR"), file_name).read_bytes().rstrip(b"\r\n").decode("latin-1")
-    # Clients normalize other characters in different ways.
-    if not (password and password.isascii() and password.isprintable()):
-        raise InvalidArgument(f"the secret in the file {file_name!r} must be one line of printable ASCII characters")
-    return password
 
 
 def build_environment(variables: Mapping[str, str] = {}) -> dict[str, str]:

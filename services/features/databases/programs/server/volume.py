@@ -19,7 +19,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, cast
 
-from swarmbus.features.databases.programs.server.task import ServerTask, decode_variable
+from swarmbus.features.databases.programs.environment import decode_variable
+from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import Origin
 from swarmbus.features.databases.task_contract import ORIGIN_VARIABLE
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable

@@ -26,7 +26,7 @@ from patroni import dcs
 from patroni.exceptions import DCSError
 from patroni.postgresql.mpp import get_mpp
 
-from swarmbus.features.databases.core import member_record
+from swarmbus.features.databases.core import member_names, member_record
 from swarmbus.features.databases.core.member_record import Electorate, MemberNote, MemberRecord
 from swarmbus.kit import portable
 
@@ -180,20 +180,20 @@ class LeaseStore(dcs.AbstractDCS):
         )
 
     def _list_members(self, reply: Reply) -> dict[int, Any]:
-        own_slot = member_record.MEMBER_NAMES.index(self._name) + 1
+        own_slot = member_names.MEMBER_NAMES.index(self._name) + 1
         # A new leader has no notes yet, which doesn't mean that the members are gone.
         notes = {} if reply["has_all_notes"] else dict(self._notes)
         # A slot can briefly have two tasks, of which the last in this order counts.
         for task in sorted(
             reply["tasks"], key=lambda each: (each["task_id"] == reply["holder_id"], not each["is_stopping"])
         ):
-            if task["note"] is not None and 1 <= task["slot"] <= len(member_record.MEMBER_NAMES):
+            if task["note"] is not None and 1 <= task["slot"] <= len(member_names.MEMBER_NAMES):
                 notes[task["slot"]] = member_record.decode_note(task["note"])
         self._notes = notes = {**notes, own_slot: self._note}
         if (holder := notes.get(reply["holder_slot"])) and holder.status:
             self._status = holder.status
         return {
-            slot: dcs.Member(0, member_record.get_member_name(slot), None, dict(note.member))
+            slot: dcs.Member(0, member_names.get_member_name(slot), None, dict(note.member))
             for slot, note in sorted(notes.items())
             if note.member
         }
@@ -201,7 +201,7 @@ class LeaseStore(dcs.AbstractDCS):
     def _find_leader(self, reply: Reply, members: dict[int, Any]) -> Any:
         if not (version := _get_leader_version(reply)):
             return None
-        name = member_record.get_member_name(reply["holder_slot"])
+        name = member_names.get_member_name(reply["holder_slot"])
         if name == self._name and reply["holder_id"] != reply["task_id"]:
             return dcs.Leader(version, None, dcs.Member(0, f"previous_{name}", None, {}))
         return dcs.Leader(version, None, members.get(reply["holder_slot"]) or dcs.Member(0, name, None, {}))
@@ -289,7 +289,7 @@ class LeaseStore(dcs.AbstractDCS):
 
 def read_marker_flag(volume: Path, name: str) -> bool:
     """Return a field of the volume's ``Marker``, which the member's program can clear at any time."""
-    return bool(json.loads((volume / member_record.MARKER_FILE).read_bytes()).get(name))
+    return bool(json.loads((volume / member_names.MARKER_FILE).read_bytes()).get(name))
 
 
 def _get_leader_version(reply: Reply) -> int:

@@ -27,7 +27,7 @@ from patroni.postgresql.config import ConfigHandler
 from patroni.postgresql.rewind import Rewind
 from patroni.postgresql.sync import parse_sync_standby_names
 
-from swarmbus.features.databases.core import member_record
+from swarmbus.features.databases.core import member_names, member_record
 from swarmbus.features.databases.core.member_record import MemberRecord
 from swarmbus.features.databases.programs.member.plugin.lease_store import read_marker_flag
 
@@ -65,12 +65,12 @@ class MemberPostgresql(Postgresql):
     def synchronous_standby_names(self) -> str:
         """Return the setting as Patroni would have written it."""
         names: str = super().synchronous_standby_names()
-        return "ANY 1 (*)" if names == member_record.ANY_MEMBER else names
+        return "ANY 1 (*)" if names == member_names.ANY_MEMBER else names
 
     def _before_stop(self) -> None:
         """Disconnect a lagging archiver, which would delay the last checkpoint. The standbys keep its slot."""
         with suppress(Exception):
-            rows = self.query(_OTHER_SENDERS, list(member_record.MEMBER_NAMES), retry=False)
+            rows = self.query(_OTHER_SENDERS, list(member_names.MEMBER_NAMES), retry=False)
             senders = [psutil.Process(pid) for (pid,) in rows]
             threading.Thread(target=_stop_senders, args=(senders,), name="sender shutdown", daemon=True).start()
 
@@ -112,7 +112,7 @@ class MemberHa(ha.Ha):
             _logger.warning("%s", result)
         self._last_result = result
         # pg_rewind has no timeout, and would wait forever for a primary whose host is gone.
-        if not (self.dcs.volume / member_record.UNUSABLE_FILE).exists():
+        if not (self.dcs.volume / member_names.UNUSABLE_FILE).exists():
             self._rewind_lease = self.dcs.lease_number
         elif self._rewind_lease != self.dcs.lease_number:
             _exit_for_clone("the primary changed during a rewind")
@@ -138,7 +138,7 @@ class MemberHa(ha.Ha):
         connected to it would then confirm commits that the winner lacks.
         """
         postgres = self.state_handler
-        if postgres.name != member_record.SEED_NAME and self.dcs.is_seed():
+        if postgres.name != member_names.SEED_NAME and self.dcs.is_seed():
             return False  # The seed may have the only copy of a commit. A standby that isn't detached has no vote.
         if postgres.is_starting() or postgres.is_primary() or not self._detach():
             return False
@@ -259,7 +259,7 @@ def _stop_senders(senders: list[Any]) -> None:
 
 
 def _mark_unusable(volume: Path) -> Path:
-    flag = volume / member_record.UNUSABLE_FILE
+    flag = volume / member_names.UNUSABLE_FILE
     flag.touch()
     descriptor = os.open(volume, os.O_RDONLY)
     try:

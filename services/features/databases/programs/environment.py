@@ -1,0 +1,38 @@
+"""Reads the variables and the secrets of the task that a program runs in."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+
+_T = TypeVar("_T")
+
+
+def get_variable(name: str) -> str:
+    if not (value := os.environ.get(name)):
+        raise FailedPrecondition(f"${name} is not set; this program runs only in the task of a database's server")
+    return value
+
+
+def decode_variable(name: str, kind: type[_T]) -> _T:
+    try:
+        return msgspec.json.decode(get_variable(name), type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidArgument(f"${name} is invalid: {error}") from None
+
+
+def get_runtime(name: str) -> Path:
+    return Path(get_variable(f"SWARMBUS_RUNTIME_{name.upper()}"))
+
+
+def read_password(file_name: str) -> str:
+    password = Path(get_variable("SWARMBUS_SECRETS_DIR"), file_name).read_bytes().rstrip(b"\r\n").decode("latin-1")
+    # Clients normalize other characters in different ways.
+    if not (password and password.isascii() and password.isprintable()):
+        raise InvalidArgument(f"the secret in the file {file_name!r} must be one line of printable ASCII characters")
+    return password
