@@ -19,7 +19,7 @@ import hashlib
 import os
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -49,6 +49,7 @@ from swarmbus.features.volume_backups.programs.change_detection import (
 from swarmbus.features.volume_backups.programs.database_files import describe_databases, find_databases
 from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, SnapshotListing
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
+from swarmbus.features.volume_backups.programs.upload_slots import count_upload_slots, hold_upload_slot
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
@@ -132,7 +133,10 @@ def _upload_if_changed(
     write_upload_record(repository.upload_record, UploadRecord(read_all_at=last.read_all_at))
     if plan.fingerprint is None and not is_quiesced:
         settle_timestamps(directory)
-    upload = _upload(repository, directory, plan, keep, now, last, is_quiesced=is_quiesced)
+    # The upload of another volume can keep its service stopped, or between its hooks.
+    can_wait = repository.is_archive and not is_quiesced
+    with hold_upload_slot(repository.upload_record.parent, count_upload_slots()) if can_wait else nullcontext():
+        upload = _upload(repository, directory, plan, keep, now, last, is_quiesced=is_quiesced)
     write_upload_record(repository.upload_record, msgspec.structs.replace(upload, fingerprint=fingerprint))
     return upload
 
