@@ -26,7 +26,7 @@ def test_resident_program_starts_without_large_modules(program: str, unused: str
     assert not resident & {"asyncio", "cryptography", "dataclasses", "difflib", "ssl", unused}
 
 
-def test_text_sink_writes_usual_line_without_loguru() -> None:
+def test_text_sink_writes_default_line_without_loguru() -> None:
     script = """
 import sys
 from swarmbus.kit.runtime import log
@@ -36,8 +36,8 @@ for sink in (log.write_text_line, None):
     log.Log("archiver").warning("cannot stream WAL", error="no space")
 """
     log = subprocess.run((sys.executable, "-c", script), capture_output=True, text=True, check=True).stderr
-    plain, usual = re.sub(r"\d", "0", log).splitlines()
-    assert plain == usual
+    plain, default = re.sub(r"\d", "0", log).splitlines()
+    assert plain == default
 
 
 def test_listener_returns_early_when_woken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,12 @@ def test_shared_buffers_follow_limit_or_share_of_host(limit: int, buffers: str) 
     assert tuning.build_postgres_settings(memory, DISK, GIB)["shared_buffers"] == buffers
 
 
+@pytest.mark.parametrize(("host_mib", "buffers"), [(960, None), (1960, "64MB"), (2048, "64MB"), (3900, None)])
+def test_unreserved_buffers_are_capped_only_on_small_host(host_mib: int, buffers: str | None) -> None:
+    memory = tuning.choose_memory_bytes(0, host_mib * MIB)
+    assert tuning.limit_unreserved_buffers(memory).get("shared_buffers") == buffers
+
+
 def test_small_shared_memory_directory_is_not_used() -> None:
     assert tuning.build_postgres_settings(GIB, DISK, 64 * MIB)["dynamic_shared_memory_type"] == "mmap"
 

@@ -32,6 +32,8 @@ _LONG_TRANSACTION_S: Final = 3600
 _OLD_TRANSACTION_ID_AGE: Final = 1_000_000_000
 """Autovacuum starts to freeze rows at a fifth of this age, and PostgreSQL rejects writes at about twice this age."""
 _SHARED_MEMORY_MIN_BYTES: Final = 256 * MIB
+_SMALL_HOST_BYTES: Final = 2 * GIB
+_SMALL_BUFFERS_BYTES: Final = 64 * MIB
 _RETAINED_WAL_MIN_BYTES: Final = 64 * MIB
 
 
@@ -45,6 +47,16 @@ class Disk(Value, frozen=True, kw_only=True):
 def choose_memory_bytes(limit_bytes: int, host_bytes: int) -> int:
     """Return the memory to plan for. Without a limit, that is a quarter of the host's, which other tasks share."""
     return min(limit_bytes, host_bytes) if limit_bytes else host_bytes // 4
+
+
+def limit_unreserved_buffers(memory_bytes: int) -> dict[str, str]:
+    """Return the overrides for a server without a memory limit, so that several fit on a small host with a build.
+
+    The kernel can't reclaim shared buffers, but it can reclaim the page cache, which holds the data instead.
+    """
+    is_capped = _SMALL_BUFFERS_BYTES * 4 < memory_bytes <= choose_memory_bytes(0, _SMALL_HOST_BYTES)
+    # PostgreSQL would shrink the WAL buffers too, which slows down bulk writes.
+    return {"shared_buffers": f"{_SMALL_BUFFERS_BYTES // MIB}MB", "wal_buffers": "4MB"} if is_capped else {}
 
 
 def choose_connection_limit(memory_bytes: int) -> int:

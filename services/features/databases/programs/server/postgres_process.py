@@ -12,6 +12,7 @@ from swarmbus.features.databases.core.server_tuning import (
     CLIENT_AUTHENTICATION,
     build_postgres_settings,
     format_wal_limits,
+    limit_unreserved_buffers,
 )
 from swarmbus.features.databases.core.settings import ALLOWED_SETTINGS, START_SETTINGS
 from swarmbus.features.databases.programs.server.process import ServerProcess
@@ -43,6 +44,8 @@ def write_client_authentication(data: Path) -> None:
 
 def choose_settings(task: ServerTask) -> dict[str, str]:
     derived = build_postgres_settings(task.memory_bytes, task.measure_disk(), _measure_shared_memory())
+    if not task.settings.memory_bytes:
+        derived |= limit_unreserved_buffers(task.memory_bytes)
     return derived | task.settings.start_settings
 
 
