@@ -1,17 +1,19 @@
 """Measures the creation, backup, and restore of a managed PostgreSQL database, and the commits lost with its node.
 
-    python -m tests.bench.databases [--archive-only] [gigabytes ...]
+    python -m tests.bench.databases [--archive-only | --backup-only | --kernel-wireguard] [gigabytes ...]
 
 The default is 5 GB of pgbench data. The benchmark needs root, and free disk space for six times the data. Servers run
 on the worker n2. Archivers and clients run on the manager n1. Each node has its own network namespace.
 
-The baseline is ``pg_basebackup`` with its default flush to disk, and PostgreSQL's own recovery of that copy. It runs in
-the archiver's task, so it has the archiver's route to the server. pgbench runs during both backups.
+The baseline is a direct ``pg_basebackup`` with its default flush to disk, and PostgreSQL's own recovery of that copy.
+pgbench runs during both backups. ``--backup-only`` runs only those. For a host that has only wireguard-go,
+``--kernel-wireguard`` runs them on two test servers, which are slow and have space for about 0.5 GB.
 
 For lost commits, psql commits the current time up to 100 times per second while the worker is disconnected and killed.
 The figure is the time between the last restored row and the last acknowledged one.
 
-The targets are 15 s for creation, 5 s of lost commits, and twice the baseline plus its replay for a backup or a restore.
+The targets are 15 s for creation, 5 s of lost commits, 1.5 times the baseline for a backup, and twice the baseline
+plus its replay for a restore.
 
 Each size also gets a base backup and a restore without a cluster or a load. ``--archive-only`` runs only those.
 The targets there are a third of the uncompressed size, 1.5 times the restore time of an uncompressed archive, times that
@@ -22,14 +24,17 @@ grow no faster than the data, and constant memory. For the uncompressed figures,
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
+import shutil
 import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import IO
 from urllib.parse import urlsplit
@@ -52,21 +57,20 @@ from swarmbus.features.databases.task_contract import (
     Program,
 )
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_text_or_empty
+from swarmbus.operations.packages.downloads import CACHE_VARIABLE
+from tests.bench._base_backup import CLOCK, LOAD, SCALE_BYTES, TIMEOUT_S, BackupComparison, Host, execute
 from tests.support.components import database_server
 from tests.support.components.database_archiver import DatabaseArchiver
 from tests.support.components.database_server import DatabaseServer
+from tests.support.hosts import rented_servers
+from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 from tests.support.nodes.database_cluster import DatabaseCluster, database_cluster
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
+from tests.support.paths import PACKAGE_CACHE
 from tests.support.third_party.database_runtimes import install_runtime
 from tests.support.waiting import wait_until
 
-CLOCK = SystemClock()
-SCALE_BYTES = 15_700_000
-"""The size of pgbench's tables and indexes per unit of scale."""
-TIMEOUT_S = 3600.0
-LOAD = ("--no-vacuum", "--client=4", "--time=86400")
 WRITER = "INSERT INTO commits VALUES (extract(epoch FROM clock_timestamp())) RETURNING at \\watch 0.01"
 """psql prints each time only after the server has acknowledged its commit."""
 WRITES_BEFORE_KILL = 300
@@ -78,10 +82,7 @@ class Bench:
 
     def execute(self, *command: str | Path, environment: dict[str, str]) -> str:
         """Run a command on the manager's host, and return its output."""
-        command = (*self.manager.wrapper, *command)
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-        assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
-        return done.stdout.strip()
+        return execute(*self.manager.wrapper, *command, environment=environment)
 
     def run(self, *arguments: str) -> str:
         return self.execute(*SWARMCTL, "-s", self.manager.control_socket, *arguments, environment=clean_environment())
@@ -152,27 +153,46 @@ class Bench:
         return self.time("exec", f"{name}-archiver", "--", "sh", "-ec", prologue + script)
 
 
-def measure_backup_and_restore(bench: Bench, name: str, gigabytes: float) -> None:
-    # Test the empty database now. Otherwise, the archiver would start its first test restore during a measurement.
-    bench.run("exec", f"{name}-archiver", "--", *PROGRAM, Program.TEST_RESTORE)
-    started_at, scale = CLOCK.monotonic(), max(1, round(gigabytes * 1e9 / SCALE_BYTES))
-    bench.run_client(name, "pgbench", "--initialize", "--init-steps=dtGvp", f"--scale={scale}")
-    bench.wait_for_archive(name)
-    size_bytes = int(bench.query(name, "SELECT pg_database_size(current_database())"))
-    print(f"{size_bytes / 1e9:.2f} GB generated and archived in {CLOCK.monotonic() - started_at:.0f} s", flush=True)
+def measure_backup(bench: Bench, name: str, gigabytes: float, copy: Path) -> float:
+    """Return the time of the baseline, which writes to ``copy``."""
+    hosts = bench.cluster.hosts
+    client, server = (Host(hosts.address(each), "eth0", (*hosts.wrapper(each), "sh", "-c")) for each in range(2))
+    comparison = BackupComparison(bench.run, name, client, server, copy)
+    comparison.fill(gigabytes)
+    return comparison.compare()
 
-    # A measurement must not flush the pages of an earlier step. Starting a backup is the only way for a role other than
-    # the superuser to force a checkpoint.
-    bench.time_in_archiver(name, "pg_basebackup -D - -Ft --wal-method=none --checkpoint=fast | head -c 1 >/dev/null")
-    with bench.start_client(name, "pgbench", *LOAD) as load:
-        os.sync()
-        plain_s = bench.time_in_archiver(name, "pg_basebackup --pgdata=plain --checkpoint=fast --wal-method=stream")
-        os.sync()
-        backup_s = bench.time("exec", f"{name}-archiver", "--", *PROGRAM, Program.BACK_UP)
-        assert load.poll() is None, "pgbench failed"
+
+def measure_backup_on_servers(gigabytes: float) -> None:
+    if reason := rented_servers.missing():
+        raise SystemExit(reason)
+    with (
+        tempfile.TemporaryDirectory(prefix="sbd-") as directory,
+        rented_servers.rented_servers(shared := Path(directory, "network"), 2) as servers,
+    ):
+        client, server = (Host(each.address, "vec0", (shared / "bin/ssh", each.address)) for each in servers)
+        variables = {"SWARM_SOCKET": client.address, CACHE_VARIABLE: str(PACKAGE_CACHE)}
+        environment = clean_environment() | rented_servers.workstation_variables(shared) | variables
+        swarmctl = partial(execute, *SWARMCTL, environment=environment)
+        for host in (client, server):
+            host.run("ufw disable; iptables -P FORWARD ACCEPT")
+        swarmctl("init", f"root@{client.address}")
+        swarmctl("cluster", "update", "--dispatcher-heartbeat", "30s")
+        swarmctl("node", "add", f"root@{server.address}")
+        swarmctl("db", "create", "large", "--node", servers[1].name)
+        wait_until(lambda: json.loads(swarmctl("db", "inspect", "large", "--json")).get("restorable"), "a backup", 600)
+        assert not server.run("pgrep wireguard-go || true"), "the server doesn't use the kernel's WireGuard"
+        comparison = BackupComparison(swarmctl, "large", client, server, Path("/var/tmp/plain"))
+        comparison.fill(gigabytes)
+        comparison.compare()
+
+
+def measure_restore(bench: Bench, name: str, copy: Path, plain_s: float) -> None:
     bench.wait_for_archive(name)
-    replay_s = bench.time_in_archiver(name, "postgres --single -D plain postgres </dev/null")
-    bench.time_in_archiver(name, "rm -r plain")
+    execute("chown", "-R", str(UNPRIVILEGED_UID), copy)
+    started_at, replay = CLOCK.monotonic(), (bench.bin / "postgres", "--single", "-D", copy, "postgres")
+    subprocess.run(replay, input=b"", capture_output=True, cwd=copy, user=UNPRIVILEGED_UID, check=True)
+    replay_s = CLOCK.monotonic() - started_at
+    shutil.rmtree(copy)
     os.sync()
     restore_s = bench.time("db", "restore", name, "--as", "restored")
 
@@ -181,8 +201,7 @@ def measure_backup_and_restore(bench: Bench, name: str, gigabytes: float) -> Non
     assert bench.query("restored", count) == transactions, "the restore lacks transactions"
     limit_s = 2 * plain_s + replay_s
     print(f"pg_basebackup: {plain_s:.1f} s; replay of its WAL: {replay_s:.1f} s; pgbench transactions: {transactions}")
-    for step, elapsed_s in (("base backup", backup_s), ("db restore", restore_s)):
-        print(f"{step}: {elapsed_s:.1f} s (target: {limit_s:.1f} s, twice pg_basebackup plus the replay)", flush=True)
+    print(f"db restore: {restore_s:.1f} s (target: {limit_s:.1f} s, twice pg_basebackup plus the replay)", flush=True)
     bench.remove("restored")
 
 
@@ -297,14 +316,17 @@ def measure_growth(sizes: list[float]) -> None:
             )
 
 
-def measure_cluster(gigabytes: float) -> None:
+def measure_cluster(gigabytes: float, *, is_backup_only: bool) -> None:
     # Download the packages first, because the nodes' hosts have no internet access.
     runtime = install_runtime(Engine.POSTGRES, max(ENGINE_VERSIONS[Engine.POSTGRES]))
     with tempfile.TemporaryDirectory(prefix="sbd-") as directory, database_cluster(Path(directory), 2) as cluster:
         bench = Bench(cluster, runtime)
         print(f"first db create, with cached packages: {bench.create('large'):.1f} s", flush=True)
+        plain_s = measure_backup(bench, "large", gigabytes, copy := Path(directory, "plain"))
+        if is_backup_only:
+            return
         print(f"second db create: {bench.create('small'):.1f} s (target: 15 s)", flush=True)
-        measure_backup_and_restore(bench, "large", gigabytes)
+        measure_restore(bench, "large", copy, plain_s)
         bench.remove("large")
         measure_lost_commits(bench, "small")
 
@@ -312,12 +334,19 @@ def measure_cluster(gigabytes: float) -> None:
 def main() -> None:
     """Print the figures."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("--archive-only", action="store_true", help="skip the measurements that need a cluster")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--archive-only", action="store_true", help="skip the measurements that need a cluster")
+    modes.add_argument("--backup-only", action="store_true", help="only compare a base backup with pg_basebackup")
+    modes.add_argument("--kernel-wireguard", action="store_true", help="run only that comparison, on two test servers")
     parser.add_argument("gigabytes", type=float, nargs="*", default=[5.0], help="the cluster uses the first size")
     arguments = parser.parse_args()
-    measure_growth(arguments.gigabytes)
+    if arguments.kernel_wireguard:
+        measure_backup_on_servers(arguments.gigabytes[0])
+        return
+    if not arguments.backup_only:
+        measure_growth(arguments.gigabytes)
     if not arguments.archive_only:
-        measure_cluster(arguments.gigabytes[0])
+        measure_cluster(arguments.gigabytes[0], is_backup_only=arguments.backup_only)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,8 @@ from pathlib import Path
 
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import PROGRAM, Program
-from tests.bench.databases import CLOCK, SCALE_BYTES, TIMEOUT_S, Bench
+from tests.bench._base_backup import CLOCK, SCALE_BYTES, TIMEOUT_S
+from tests.bench.databases import Bench
 from tests.support.clients.shop_orders import list_lost_orders, request, submit_orders
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 from tests.support.nodes.database_cluster import DatabaseCluster, database_cluster
