@@ -7,9 +7,11 @@ import os
 import shutil
 import signal
 import subprocess
+import tarfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -17,6 +19,7 @@ from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.features.databases import uploads
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns
 from swarmbus.features.databases.core.remote_copies import CopyTags, parse_copy_tags
+from swarmbus.features.databases.programs.archive.base_backups import compress_tar, unpack_backup
 from swarmbus.features.databases.programs.archive.files import Archive
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import Engine
@@ -26,6 +29,7 @@ from swarmbus.features.volume_backups.records import EXTRA_TAGS, SKIP_UNCHANGED
 from tests.support.components.archive_lab import ROWS, Lab
 from tests.support.components.database_archiver import DatabaseArchiver
 from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
+from tests.support.third_party.database_runtimes import install_runtime
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
@@ -324,6 +328,28 @@ def test_restore_fails_instead_of_omitting_damaged_or_missing_wal(lab: Lab) -> N
     assert list_files(lab.archiver.volume / "server/base") == backups
 
 
+def test_base_backup_repeats_compressed_bytes_of_unchanged_pages(tmp_path: Path) -> None:
+    tools, table = Tools(install_runtime(Engine.POSTGRES, 18)), Random(0).randbytes(8 << 20).hex().encode()
+
+    def compress(day: str, files: dict[str, bytes]) -> bytes:
+        tar, path = b"", tmp_path / f"{day}.tar.zst"
+        for name, content in files.items():
+            (member := tarfile.TarInfo(name)).size = len(content)
+            tar += member.tobuf() + content + bytes(-len(content) % 512)
+        tar += bytes(1024)
+        with path.open("wb") as file:
+            assert compress_tar(tools, (tar[:100], b"", tar[100:20_001], tar[20_001:]), file)[0] == len(tar)
+        (tmp_path / day).mkdir()
+        unpack_backup(tools, path, tmp_path / day)
+        assert {each.name: each.read_bytes() for each in (tmp_path / day).iterdir()} == files
+        return path.read_bytes()
+
+    first = compress("first", {"small": b"a", "large": table})
+    second = compress("second", {"small": b"a" * 9000, "large": bytes(8192) + table[8192:] + bytes(8192)})
+    is_repeated = first[len(first) // 5 : -len(first) // 10] in second
+    assert is_repeated
+
+
 def test_archiver_removes_failed_backups_and_expired_history(lab: Lab) -> None:
     base = lab.archiver.volume / "server/base"
     (first,) = lab.archiver.manifest.backups
@@ -339,6 +365,8 @@ def test_archiver_removes_failed_backups_and_expired_history(lab: Lab) -> None:
     try:
         with lab.archiver.spawn(*PROGRAM, "back-up") as request:
             wait_until(lambda: len(os.listdir(base)) > len(lab.archiver.manifest.backups), "an unfinished backup")
+            compressing = "select count(*) from pg_stat_activity where query ~ '^BASE_BACKUP.*zstd'"
+            wait_until(lambda: lab.server.query_as_superuser(compressing) == "1", "compression on the server")
             lab.archiver.kill()
             request.communicate()
         assert request.returncode == 1
@@ -351,7 +379,7 @@ def test_archiver_removes_failed_backups_and_expired_history(lab: Lab) -> None:
     wait_until(lambda: len(lab.archiver.manifest.backups) == 1, "the retention policy")
     (last,) = lab.archiver.manifest.backups
     assert last != first
-    assert os.listdir(base) == [last.id]
+    assert [each.name for each in base.rglob("*")] == [last.id, "base.tar.zst"]
     assert find_segments(lab.archiver.volume)[0].stem == lab.archiver.manifest.history.format_segment(
         last.start_lsn >> 24
     )

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core.archive_manifest import BaseBackup, Commit, History, Manifest, decode_manifest
 from swarmbus.features.databases.core.archive_paths import extend_index, list_restore_patterns
-from swarmbus.features.databases.programs.archive.base_backups import extract_tar
+from swarmbus.features.databases.programs.archive.base_backups import append_manifest, extract_tar
 from swarmbus.features.databases.programs.archive.tools import Tools
-from swarmbus.kit.errors import DataLoss
+from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from tests.support.waiting import scaled
 
 SEGMENT = 16 << 20
@@ -108,3 +108,29 @@ def test_confined_program_writes_only_to_its_directory(tmp_path: Path) -> None:
     assert (data / "copy").read_text() == "wal"
     archived.unlink()  # The caller isn't confined.
     assert list(tmp_path.iterdir()) == [data]
+
+
+SERVER_TAR = tarfile.TarInfo("PG_VERSION").tobuf() + bytes(1024)
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 1000, 4096])
+@pytest.mark.parametrize("manifest", [b"{}", b"x" * 512], ids=["padded", "whole-block"])
+def test_base_backup_has_manifest_as_last_file(tmp_path: Path, chunk_bytes: int, manifest: bytes) -> None:
+    (tmp_path / "backup_manifest").write_bytes(manifest)
+    chunks = (SERVER_TAR[at : at + chunk_bytes] for at in range(0, len(SERVER_TAR), chunk_bytes))
+    stream = io.BytesIO(b"".join(append_manifest(chunks, tmp_path)))
+    (target := tmp_path / "target").mkdir()
+    assert extract_tar(stream, target)
+    assert {each.name: each.read_bytes() for each in target.iterdir()} == {
+        "PG_VERSION": b"",
+        "backup_manifest": manifest,
+    }
+
+
+def test_base_backup_fails_when_stream_is_truncated_or_lacks_tablespace(tmp_path: Path) -> None:
+    (tmp_path / "backup_manifest").touch()
+    with pytest.raises(DataLoss, match="incomplete"):
+        list(append_manifest([SERVER_TAR[:-512]], tmp_path))
+    (tmp_path / "16400.tar.zst").touch()
+    with pytest.raises(FailedPrecondition, match="tablespace"):
+        list(append_manifest([SERVER_TAR], tmp_path))
