@@ -188,6 +188,7 @@ def measure_backup_on_servers(gigabytes: float) -> None:
 
 def measure_restore(bench: Bench, name: str, copy: Path, plain_s: float) -> None:
     bench.wait_for_archive(name)
+    copy.parent.chmod(0o711)
     execute("chown", "-R", str(UNPRIVILEGED_UID), copy)
     started_at, replay = CLOCK.monotonic(), (bench.bin / "postgres", "--single", "-D", copy, "postgres")
     subprocess.run(replay, input=b"", capture_output=True, cwd=copy, user=UNPRIVILEGED_UID, check=True)
