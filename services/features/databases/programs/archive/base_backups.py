@@ -46,7 +46,9 @@ _QUERY_TIMEOUT_S: Final = 30.0
 _SENT_TAR: Final = "base.tar.zst"
 _SENT_MANIFEST: Final = "backup_manifest"
 _TAR_END: Final = bytes(2 * tarfile.BLOCKSIZE)
-_COMPRESS: Final = ("-q", "-3", "-T1", "-B1M")
+_COMPRESS: Final = ("-q", "-3", "-T1", "--rsyncable", "-B1M")
+_COMPRESS_LARGE: Final = ("-q", "-1", "-T1", "-B1M")
+"""Level 3 saves up to a tenth of the space, but is slower than the server."""
 _LARGE_FILE_BYTES: Final = 16 << 20
 _BACKUP_TIMEOUT_S: Final = 24 * 3600.0
 _STALL_S: Final = 1800.0
@@ -113,7 +115,7 @@ def compress_tar(tools: Tools, tar: Iterable[bytes], file: IO[bytes]) -> tuple[i
     """
     size_bytes, tail = 0, b""
     for is_large, parts in groupby(_split_tar(tar), key=lambda part: part[0]):
-        options = _COMPRESS if is_large else (*_COMPRESS, "--rsyncable")
+        options = _COMPRESS_LARGE if is_large else _COMPRESS
         with tools.start("zstd", *options, is_interactive=True, output=file) as zstd:
             # If the pipe breaks, the exit of zstd has the cause.
             with suppress(BrokenPipeError), _enlarge_pipe(zstd.process.stdin) as pipe:
