@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -154,6 +153,8 @@ def _find_by_id_prefix(
     if matches:
         raise _ambiguous_reference_error(object_type, ref, (obj.id for obj in matches))
     names = {name(obj).lower(): name(obj) for obj in (objects.values() if len(objects) <= HINTS_MAX else ())}
+    import difflib  # noqa: PLC0415 - only needed for errors
+
     close = difflib.get_close_matches(ref.lower(), names, n=1)
     hint = f"; did you mean {names[close[0]]!r}?" if close else ""
     raise NotFound(f"there is no {object_type} {ref!r}{hint}")

@@ -6,7 +6,6 @@ name, use ``docker/NAME`` or ``node/NAME``.
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
@@ -449,6 +448,8 @@ def _not_found_message(view: StoreView, ref: str, node: Node) -> str:
     text = f"node {get_node_name(view, node.id)} has no volume {ref!r}"
     if elsewhere:
         return f"{text}: it is on {format_name_list({get_node_name(view, each.node_id) for each in elsewhere})}"
+    import difflib  # noqa: PLC0415 - only needed for errors
+
     close = difflib.get_close_matches(ref, {each.name for each in view.local_volumes.values()}, n=1)
     return f"{text}; did you mean {close[0]!r}?" if close else text
 

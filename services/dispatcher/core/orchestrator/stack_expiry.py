@@ -21,7 +21,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from statistics import median_low
 from typing import Final
 
 from msgspec.structs import replace
@@ -132,7 +131,7 @@ class StackExpiryLoop:
         Returns False if no node has reported its clock yet.
         """
         ahead = [seconds for node_id, seconds in self._clock_offsets.items() if node_id in view.nodes]
-        return bool(ahead) and now + median_low(ahead) >= expiry.at
+        return bool(ahead) and now + sorted(ahead)[(len(ahead) - 1) // 2] >= expiry.at  # the low median
 
     def _plan_next_removal(
         self, view: PlannerView, record: Config, expiry: StackEnd, *, has_reports: bool
