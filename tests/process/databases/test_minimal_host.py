@@ -145,6 +145,6 @@ def test_file_finds_its_magic_database_after_relocation(tmp_path: Path) -> None:
 def test_runtime_is_small_and_has_valid_bytecode_for_patroni() -> None:
     runtime = install_runtime(Engine.POSTGRES, 18)
     assert sum(each.lstat().st_size for each in runtime.rglob("*")) < 230e6
-    command = (runtime / "bin/python", "-IBv", "-c", "import patroni.ha, patroni.api, psycopg2")
+    command = (runtime / "bin/python", "-IBv", "-c", "import patroni.postgresql, patroni.ha, patroni.api, psycopg2")
     log = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     assert set(re.findall(r"code object from .*\.(pyc?)\b", log)) == {"pyc"}
