@@ -58,6 +58,7 @@ STORED = [
             "Gateway/task-socket",
             "Gateway/request-log",
             "Task/builds",
+            "Gateway/sites",
         ),
     ),
     (
