@@ -284,7 +284,7 @@ class SwarmNode:
     def left_behind(self) -> list[str]:
         """Return the node's processes, except those that outlive it by design: tasks and helper processes."""
         commands = [command_of(pid) for pid in processes_of(self.state_dir)]
-        helpers = ("taskd", "gateway.plane", "dns_standby", "databases.programs")
+        helpers = ("taskd", "gateway.plane", "dns_standby", "databases.programs", "addons.images")
         # An option such as PostgreSQL's --swarmbus.former_generation is not a module name.
         modules = [line for line in commands if re.search(r"(?<!--)swarmbus\.", line)]
         return [line for line in modules if not any(each in line for each in helpers)]
