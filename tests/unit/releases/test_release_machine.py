@@ -304,6 +304,19 @@ def test_live_note_is_omitted_when_task_or_published_port_does_not_work(response
     assert LIVE not in leader.notes
 
 
+def test_live_note_does_not_wait_for_update_of_another_service() -> None:
+    def create_specs(image: str) -> tuple[ServiceSpec, ServiceSpec]:
+        web = a_service_spec(endpoint=PORT, image=image, update=UpdateConfig(order=UpdateOrder.START_FIRST))
+        return web, a_service_spec("worker", image=image, replicas=2, update=UpdateConfig(delay_s=30))
+
+    swarm, times = start(*create_specs("v1")), {}
+    leader = Leader(swarm, *create_specs("v2"), is_app=True)
+    leader.responses = {"v1": WORKS, "v2": WORKS}
+    leader.on_pause = lambda: times.setdefault((*swarm.images(swarm.running()), LIVE in leader.notes), swarm.now)
+    assert leader.run() is ReleaseState.SUCCEEDED
+    assert times["v2", True] - times["v2", False] < 1
+
+
 def test_crashes_after_live_note_roll_back_release() -> None:
     swarm = start(a_service_spec(endpoint=PORT))
     leader = Leader(swarm, a_service_spec(endpoint=PORT, image="v2"), is_app=True, rolls_back=True)
