@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import bz2
 import json
 import os
 import re
@@ -51,7 +50,9 @@ def extract_package(
     top = os.path.realpath(prefix)
 
     def resolve(path: str) -> str:
-        if not f"{(real := os.path.realpath(os.path.join(top, path)))}/".startswith(f"{top}/"):
+        real = os.path.realpath(os.path.join(top, path))
+        # After a loop of links, realpath leaves the rest of a path unresolved.
+        if not f"{real}/".startswith(f"{top}/") or os.path.realpath(real) != real:
             raise FailedPrecondition(f"cannot unpack {package}: {member.name!r} is outside the package")
         return real
 
@@ -98,6 +99,8 @@ def write_entry_points(entry_points: list[str], prefix: Path, final_prefix: str)
     for found in filter(None, map(_ENTRY_POINT.match, entry_points)):
         path = prefix / "bin" / found[1]
         path.parent.mkdir(exist_ok=True)
+        if not path.parent.resolve(strict=True).is_relative_to(prefix.resolve()):
+            raise FailedPrecondition(f"cannot create the command {found[1]!r}: 'bin' is outside the package")
         path.unlink(missing_ok=True)
         code = found.expand(r"from \2 import \3\nraise SystemExit(\3\4())\n")
         path.write_text(f"#!{final_prefix}/bin/python\n{code}")
@@ -130,6 +133,10 @@ def _write_file(chunks: Iterator[bytes], member: TarMember, path: str, *, strips
 def _read_members(package: Path) -> Iterator[TarMember]:
     """Yield the members of a package, which is a tar archive, or a ZIP file of tar archives."""
     if not zipfile.is_zipfile(package):
+        try:
+            import bz2  # noqa: PLC0415 - some builds of Python lack it, and only old packages need it
+        except ImportError:
+            raise FailedPrecondition(f"cannot unpack {package}: {sys.executable} lacks the module bz2") from None
         with bz2.open(package) as archive:
             yield from read_tar_stream(archive.read)
         return
