@@ -2,8 +2,8 @@
 
     python -m tests.bench.small_application [--current-only] [--baseline COMMIT] [--settle SECONDS]
 
-Each version gets a new node without internet access, compiled bytecode, and the same Python, both for itself and for the
-application. All downloads are cached (`make test-deps`), and the build cache is empty.
+Each version gets its own installation with bytecode, a new node without internet access, and the same Python for itself
+and for the application. All downloads are cached (`make test-deps`), and the build cache is empty.
 
 The first deployment runs with `--stable 0s`, which omits the crash watch, and is timed until the command exits. Two more
 change one line, use the default flags, and are timed until the leader stores that the new task runs. Memory and disk
@@ -20,15 +20,18 @@ import shutil
 import statistics
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
+import venv
 from pathlib import Path
 
 from swarmbus.kit.model.states import TaskState
+from swarmbus.operations.packages.uv import find_uv
 from tests.support.hosts.netns import BridgedHosts
 from tests.support.nodes.database_cluster import DatabaseCluster, missing
 from tests.support.nodes.installed_nodes import export_previous_release
-from tests.support.nodes.swarm import SWARMCTL, Swarm, clean_environment, processes_of
+from tests.support.nodes.swarm import Swarm, clean_environment, processes_of
 from tests.support.oracles.resource_usage import measure_directories, measure_processes
 from tests.support.paths import ROOT
 from tests.support.third_party.language_runtimes import MISSING, build_offline_environment
@@ -59,9 +62,10 @@ class Application:
         source = (ROOT / "examples/todo/app.py").read_text()
         (self._directory / "app.py").write_text(source.replace("200 OK", f"200 Version {version}"))
         print(f"\nDeployment {version}: swarmctl deploy", *flags)
+        swarmctl = Path(self._node.python).with_name("swarmctl")
         before, started_at = os.times(), time.time()
         with subprocess.Popen(
-            (*self._node.wrapper, *SWARMCTL, "-s", self._node.control_socket, "deploy", *flags),
+            (*self._node.wrapper, swarmctl, "-s", self._node.control_socket, "deploy", *flags),
             cwd=self._directory,
             env=self._environment,
             stdin=subprocess.DEVNULL,
@@ -113,13 +117,34 @@ def report_disk(state_dir: Path) -> float:
     return sizes[Path()] / 1e6
 
 
+def install_version(source: Path, prefix: Path) -> Path:
+    """Create a virtual environment with a version and this environment's packages, and return their directory.
+
+    PYTHONPATH isn't enough, because the image server and a database's helpers run the installed swarmctl.
+    """
+    venv.create(prefix, symlinks=True)
+    prefix.chmod(0o755)  # The helpers run as another user.
+    own = Path(sysconfig.get_path("purelib"))
+    packages, ignore = prefix / own.relative_to(sys.prefix), shutil.ignore_patterns("*.pth", "swarmbus")
+    shutil.copytree(own, packages, ignore=ignore, copy_function=os.link, dirs_exist_ok=True)
+    compileall.compile_dir(shutil.copytree(source / "swarmbus", packages / "swarmbus"), quiet=1)
+    script = Path(shutil.copy(Path(sys.prefix, "bin/swarmctl"), prefix / "bin"))
+    script.write_text(f"#!{prefix}/bin/python\n" + script.read_text().partition("\n")[2])
+    (prefix / "bin/uv").symlink_to(find_uv())
+    return packages
+
+
 def measure(title: str, source: Path, settle_s: float) -> dict[str, float]:
     print(f"\n== {title} (Python {sys.version.split()[0]}, load {os.getloadavg()[0]:.2f})", flush=True)
-    compileall.compile_dir(source / "swarmbus", quiet=1)
-    with tempfile.TemporaryDirectory() as name, BridgedHosts(1) as hosts, Swarm(Path(name)) as swarm:
+    with (
+        tempfile.TemporaryDirectory(dir=sys.prefix) as prefix,  # Hard links need the same file system.
+        tempfile.TemporaryDirectory() as name,
+        BridgedHosts(1) as hosts,
+        Swarm(Path(name)) as swarm,
+    ):
         cluster = DatabaseCluster(Path(name), hosts, swarm, is_rootless=False)
         node = cluster.prepare_node()
-        node.source = source
+        node.source, node.python = install_version(source, Path(prefix)), f"{prefix}/bin/python"
         application = Application(cluster)
         node.start("--log-level", "info")
         try:
@@ -148,7 +173,7 @@ def main() -> None:
     flags = parser.parse_args()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     with tempfile.TemporaryDirectory() as name:
-        (previous := Path(name)).chmod(0o755)  # The database's helpers run as another user.
+        previous = Path(name)
         if (
             reason := missing()
             or MISSING

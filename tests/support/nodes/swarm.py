@@ -120,6 +120,8 @@ class SwarmNode:
         """A command prefix that runs the supervisor, for example in its own network namespace."""
         self.source = ROOT
         """The directory that contains the code that the node runs."""
+        self.python = sys.executable
+        """Tasks, such as a database's helpers, run the swarmctl of this interpreter's environment, not of ``source``."""
         self.timers = REAL_TIMERS
         """The timers that the node shortens from its next start."""
         self.environment = dict(environment)
@@ -141,7 +143,7 @@ class SwarmNode:
         self._process = subprocess.Popen(
             [
                 *self.wrapper,
-                *SUPERVISOR,
+                self.python, *SUPERVISOR[1:],
                 "up",
                 "--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api,
                 "--hostname", self.name, "--log-level", "debug",
