@@ -51,9 +51,10 @@ exec nsenter --net={network} {ssh} -F {shared}/config "$@"
 """
 # The kernel keeps the server's memory in a file in /dev/shm. It can't be the first process of a PID namespace.
 # A whole server is scheduled like one process. Without a higher priority, it misses swarmbus's timeouts on a busy host.
+# The priority belongs to a session, and the kernel starts a new one unless it already leads its own.
 _POWER_ON = """
-echo -5 > /proc/self/autogroup
-mount -t tmpfs -o size=100% none /dev/shm && TMPDIR=/dev/shm nice -n -5 "$@"
+mount -t tmpfs -o size=100% none /dev/shm &&
+    TMPDIR=/dev/shm setsid sh -c 'echo -5 > /proc/self/autogroup; exec nice -n -5 "$@"' sh "$@"
 exit
 """
 
