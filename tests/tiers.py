@@ -153,6 +153,7 @@ SERVER_FILES = (
     "process/agent/test_build_limits_v2.py",
     "process/nat/test_nat_servers.py",
     "process/provisioning/test_rented_servers.py",
+    "process/provisioning/test_small_server.py",
     "process/upgrades/test_cgroup_repair.py",
 )
 """Virtual machines need the CPUs to themselves."""

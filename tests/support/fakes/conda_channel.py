@@ -30,10 +30,15 @@ def write_archive(path: Path, files: Mapping[str, str]) -> Path:
 
 def publish(channel: Path, architecture: str, name: str, version: str, files: Mapping[str, str], *depends: str) -> None:
     directory = channel / SUBDIRECTORIES.get(architecture, architecture)
-    path = write_archive(directory / f"{name}-{version}-0.tar.bz2", files)
+    add_to_index(write_archive(directory / f"{name}-{version}-0.tar.bz2", files), name, version, *depends)
+
+
+def add_to_index(path: Path, name: str, version: str, *depends: str) -> None:
+    directory = path.parent
     index = json.loads((directory / "repodata.json").read_text())
     record = {"name": name, "version": version, "build": "0", "build_number": 0, "subdir": directory.name}
     record |= {"depends": depends, "timestamp": 1_600_000_000_000 + 1000 * len(index["packages"])}
     content = path.read_bytes()
-    index["packages"][path.name] = record | {"size": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+    packages = index.setdefault("packages.conda" if path.suffix == ".conda" else "packages", {})
+    packages[path.name] = record | {"size": len(content), "sha256": hashlib.sha256(content).hexdigest()}
     (directory / "repodata.json").write_text(json.dumps(index))

@@ -22,7 +22,7 @@ class Workstation:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.release = ROOT
-        self._variables = workstation_variables(directory / "network") | {"SWARM_SOCKET": CONTEXT}
+        self.variables = workstation_variables(directory / "network") | {"SWARM_SOCKET": CONTEXT}
 
     def swarmctl(self, arguments: str, data: str = "", cwd: str = "", *, fails: bool = False) -> str:
         """Run a command, and return its output and its errors."""
@@ -44,7 +44,7 @@ class Workstation:
             (*SWARMCTL, *arguments.split()),
             input=data,
             cwd=self.directory / cwd,
-            env=clean_environment() | self._variables | {"PYTHONPATH": str(self.release)},
+            env=clean_environment() | self.variables | {"PYTHONPATH": str(self.release)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
