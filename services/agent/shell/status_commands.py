@@ -6,12 +6,14 @@ The commands keep running without a session, so that a new leader receives curre
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 
 import msgspec
 
 from swarmbus.agent.core.status_commands import StatusTracker
 from swarmbus.agent.drivers.api import SupportsExec
+from swarmbus.agent.drivers.work_files import SupportsWorkDirectory, read_work_file
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.shell.metric_commands import TIMEOUT_S, SharedSlots, is_serving, run_shell_command
 from swarmbus.kit.errors import SwarmError
@@ -26,6 +28,15 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 INTERVAL_S = 5.0
 HEARTBEAT_BYTES_MAX = 256 << 10
 """The maximum size of the results in one heartbeat. A heartbeat that is too large would end the node's session."""
+_PRINT_FILE = re.compile(r"cat (\w[\w.-]*)", re.ASCII)
+
+
+async def read_printed_file(controller: object, command: str) -> bytes:
+    """Return the output of ``cat NAME`` without starting a process, or nothing if the command must run in the task."""
+    if (found := _PRINT_FILE.fullmatch(command)) is None or not isinstance(controller, SupportsWorkDirectory):
+        return b""
+    directory = controller.get_work_directory()
+    return await asyncio.to_thread(read_work_file, directory, found[1], REPORT_BYTES_MAX + 1) if directory else b""
 
 
 class StatusCommandRunner:
@@ -81,6 +92,9 @@ class StatusCommandRunner:
         driver, command = entry.spec.task.driver, get_status_command(entry.spec.task)
         if entry.controller is None or not isinstance(entry.controller, SupportsExec):
             tracker.record_failure(self._clock.monotonic(), f"the {driver} driver cannot run commands in this task")
+            return
+        if 0 < len(printed := await read_printed_file(entry.controller, command)) <= REPORT_BYTES_MAX:
+            tracker.record_output(self._clock.monotonic(), self._clock.wall(), 0, printed, b"")
             return
         try:
             output = await run_shell_command(entry.controller, command, TIMEOUT_S, REPORT_BYTES_MAX)

@@ -35,12 +35,6 @@ REQUEST_PAUSE_S = 10.0
 """Each request starts a PostgreSQL process, which is slow on this server, and a build gets only the spare CPU time."""
 HISTORY = "CREATE TABLE history AS SELECT repeat(md5(n::text), 30) FROM generate_series(1, 10000) n;"
 """About 10 MB for the database's buffers and for its backups."""
-FEWER_STATUS_COMMANDS = """
-cd /opt/swarmbus/lib/python3*/site-packages/swarmbus/agent/shell &&
-sed -i 's/^INTERVAL_S = .*/INTERVAL_S = 30.0/' status_commands.py && grep -qx 'INTERVAL_S = 30.0' status_commands.py &&
-systemctl restart swarmbus
-"""
-"""Starting a process is so slow on this server that ten status commands every 5 seconds leave no CPU time."""
 SAMPLER = """
 import time
 with open("/run/available", "a", buffering=1) as samples:
@@ -146,7 +140,6 @@ def test_five_applications_serve_through_cluster_build_and_backup(server: Rented
     user = Workstation(tmp_path)
     with expect_enough_memory(server, "the installation"):
         user.swarmctl(f"init root@{server.address}")
-        server.run(FEWER_STATUS_COMMANDS)
         user.wait_until_healthy(1)
     user.swarmctl("user create observer --role admin --output observer")
     user.variables |= build_offline_environment(tmp_path) | {"UV_CACHE_DIR": str(tmp_path / "uv")}

@@ -337,6 +337,11 @@ class ProcessController:
             return await exec_in_running_task(spec, self._task_dir, command, as_mapped_root=is_root_build(task))
         return await exec_in_running_task(spec, self._task_dir, command, capabilities)
 
+    def get_work_directory(self) -> Path | None:
+        bundle = self._bundle
+        is_default = bundle is not None and bundle.spec.task.driver == "process" and not bundle.container.dir
+        return self._directory / "work" if is_default else None
+
     async def start_preflight_command(self, *arguments: str) -> api.ExecSession:
         """Run a prepared task's command with additional arguments as a preliminary check, without starting the task."""
         prepared = read_prepared_record(self._directory)
