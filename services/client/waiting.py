@@ -15,8 +15,8 @@ from swarmbus.client.failure_details import fetch_diagnosis, format_log_notes, l
 from swarmbus.client.watch import OPENED, Watcher, changes_of
 from swarmbus.kit.convergence.tracker import Convergence
 from swarmbus.kit.convergence.verdicts import (
-    DIAGNOSE_AFTER_S,
     apply_diagnosis,
+    choose_diagnosis_delay,
     needs_diagnosis,
 )
 from swarmbus.kit.messages import control
@@ -98,7 +98,7 @@ async def watch_progress(
                 connection, progress, stalled_s=now - changed_at, idle_s=idle_s
             )
             if diagnosed.stage is Stage.WORKING:
-                left_s = DIAGNOSE_AFTER_S
+                left_s = choose_diagnosis_delay(progress, now - changed_at)
             if diagnosed != last_reported:
                 yield diagnosed
             last_reported = diagnosed

@@ -54,6 +54,11 @@ def needs_diagnosis(progress: Progress, stalled_s: float) -> bool:
     return progress.stage in {Stage.CONVERGED, Stage.FAILED} or is_stalled
 
 
+def choose_diagnosis_delay(progress: Progress, stalled_s: float) -> float:
+    """A converged service often waits only for the gateways' acknowledgments, which cause no event, so ask again soon."""
+    return min(DIAGNOSE_AFTER_S, 0.1 + stalled_s / 2) if progress.stage is Stage.CONVERGED else DIAGNOSE_AFTER_S
+
+
 def apply_diagnosis(progress: Progress, reply: WhyReply, *, stalled_s: float, idle_s: float | None) -> Progress:
     """Return the progress of a service that ``needs_diagnosis``, in view of the leader's issues. Does no I/O."""
     if progress.stage is Stage.CONVERGED:
