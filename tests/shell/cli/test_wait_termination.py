@@ -23,6 +23,7 @@ from swarmbus.client.client import Client
 from swarmbus.client.waiting import watch_progress
 from swarmbus.kit.convergence.tracker import Stage
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, Internal, Unavailable
+from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -480,3 +481,25 @@ def test_why_marks_outcome_as_final_when_leader_is_of_earlier_release() -> None:
         assert wait == NO_NODE_FINDING
 
     run(work)
+
+
+def test_wait_returns_soon_after_gateways_acknowledge(monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = AsyncMock(
+        side_effect=[WhyReply(noun="service", name="web", is_access_change_pending=x) for x in (True, False)]
+    )
+    monkeypatch.setattr("swarmbus.client.waiting.fetch_diagnosis", replies)
+
+    async def measure(loop: VirtualLoop) -> float:
+        network = MemoryNetwork()
+        server, bus, own = ControlServer(), MemoryBus(network), MemoryBus(network)
+        await server.listen(bus, SOCKET)
+        async with Client(SOCKET, bus=own, clock=VirtualClock(loop)) as client:
+            await client.services.create(service_spec("web", command=("run",), replicas=0))
+            started_at = loop.time()
+            await client.services.wait("web", stable_s=0.0)
+            waited_s = loop.time() - started_at
+        await own.close()
+        await bus.close()
+        return waited_s
+
+    assert 0 < run_virtual(measure) < 0.5
