@@ -143,6 +143,7 @@ SAFE_VARIABLE_PATTERNS = {
     "features/applications/detection/manifests/site_address.py": "inserts escaped host names, only in the client",
     "features/applications/detection/needs/detection.py": "iterates over a table of constant patterns",
     "features/applications/detection/node.py": "inserts constants",
+    "kit/runtime/conda_package.py": "inserts an escaped path, only in the installer and in builds",
     "supervisor/log_file.py": "inserts an escaped file name",
 }
 """The files that build a regular expression at run time, and the reason that a user can't make it slow."""
