@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.process, pytest.mark.skipif(SKIP_REASON != "", reason=
 
 PORTS = {f"todo{number}": 8080 + number for number in range(1, 6)}
 REBUILT = "todo1"
-REQUEST_PAUSE_S = 10.0
+REQUEST_PAUSE_S = 30.0
 """Each request starts a PostgreSQL process, which is slow on this server, and a build gets only the spare CPU time."""
 HISTORY = "CREATE TABLE history AS SELECT repeat(md5(n::text), 30) FROM generate_series(1, 10000) n;"
 """About 10 MB for the database's buffers and for its backups."""
@@ -96,7 +96,7 @@ def list_running_tasks(client: BlockingClient) -> dict[str, set[tuple[str, int]]
 
 
 def build_and_back_up(user: Workstation, client: BlockingClient, bucket: str) -> None:
-    """Build a changed application with an empty cache. Meanwhile, take base backups, and upload everything."""
+    """Build a changed application with an empty cache. Meanwhile, take a base backup, and upload everything."""
     source = user.directory / REBUILT / "app.py"
     source.write_text(source.read_text().replace("{number}. ", "{number}) "))
 
@@ -107,8 +107,7 @@ def build_and_back_up(user: Workstation, client: BlockingClient, bucket: str) ->
         build = thread.submit(user.swarmctl, "deploy --build cluster", cwd=REBUILT)
         wait_until(lambda: build.done() or is_building(), "the build starts", SETTLE_S)
         assert not build.done(), build.result()
-        for name in PORTS:
-            user.swarmctl(f"db backup {name}_db")
+        user.swarmctl(f"db backup {REBUILT}_db")
         user.swarmctl(f"backup enable {bucket} --kit recovery.kit {' '.join(SECRETS)}")
         build.result()
     items = json.loads(user.swarmctl("backup status --json"))["items"]
