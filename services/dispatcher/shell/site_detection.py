@@ -82,7 +82,7 @@ class SiteDetector:
 
 
 async def is_gateway_unreachable(node: Node, port: int, roots: bytes) -> bool:
-    """Return whether a node's address leads nowhere, or to another node, because private addresses repeat."""
+    """Return whether a node's address is unreachable, or is another node's, because private addresses repeat."""
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(node.status.addr, port), CONNECT_TIMEOUT_S)
     except (OSError, ValueError):

@@ -34,15 +34,15 @@ class SiteHealth:
         if (own := nodes.get(self._me)) is None:
             return TunnelReport(port=port)
         known = ((each, peers.get(each.public_key)) for _, each in sorted(nodes.items()))
-        heard = [(each, peer) for each, peer in known if peer is not None and peer.last_handshake_at]
+        active = [(each, peer) for each, peer in known if peer is not None and peer.last_handshake_at]
         failed = [nodes[each] for each, count in self._failures.items() if count >= FAILURES_MAX and each in nodes]
         failed.sort(key=lambda each: (not each.is_relay, each.id))
-        relayed = [(each.id, peer) for each, peer in heard if own.is_relay and each.site][:NODES_MAX]
+        relayed = [(each.id, peer) for each, peer in active if own.is_relay and each.site][:NODES_MAX]
         addresses = usable_namespace_addresses(self._me, "", nodes.values(), table.networks.values())
         return TunnelReport(
             port=port,
             has_address_conflict=bool(own.room) and not addresses,
             unreachable=tuple(each.id for each in failed[:NODES_MAX]),
-            last_handshake_at=next((int(x.last_handshake_at) for each, x in heard if own.site and each.is_relay), 0),
+            last_handshake_at=next((int(x.last_handshake_at) for each, x in active if own.site and each.is_relay), 0),
             endpoints={node: f"[{x.addr}]:{x.port}" if ":" in x.addr else f"{x.addr}:{x.port}" for node, x in relayed},
         )

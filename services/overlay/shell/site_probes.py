@@ -15,7 +15,7 @@ _CLOSED_PORT = 9
 
 
 async def probe_namespaces(netns: str, addresses: Mapping[NodeId, str]) -> dict[NodeId, bool]:
-    """Return whether each node responded. Nothing listens on the port, so the response is a refusal."""
+    """Return whether each node responded. Nothing listens on the port, so it rejects the connection."""
     path, slots = namespaces.get_namespace_path(netns), asyncio.Semaphore(CONCURRENT_MAX)
 
     async def probe(address: str) -> bool:
