@@ -118,7 +118,7 @@ def test_new_leader_changes_nothing_before_other_nodes_register(name):
     assert not diff_kernel_states(held, after).ends
 
 
-def test_silent_relay_is_replaced_for_good_without_resetting_flows():
+def test_silent_relay_is_replaced_permanently_without_resetting_flows():
     cluster = Cluster()
     held = cluster.kernel("a1")
     cluster.set_state("m1", NodeState.UNKNOWN)

@@ -76,7 +76,7 @@ class SiteLoop:
     def _choose_site(self, nodes: Mapping[NodeId, Node], node: Node) -> str:
         """Return the site of the workers with the same public address, or else a new one that is named after it.
 
-        With carrier-grade NAT, several homes share that address. Two live nodes with one private address reveal that.
+        With carrier-grade NAT, several LANs share that address. Two live nodes with one private address reveal that.
         """
         observed = self.observed[node.id]
         shared = sorted(get_site(each) for each in nodes.values() if self.observed.get(each.id) == observed)

@@ -394,8 +394,8 @@ class BackendDialer(ABC):
     @staticmethod
     def _failure_reason(target: BackendTarget, *, timed_out: bool, is_refused: bool) -> str:
         if target.via and not is_refused:
-            place = "behind NAT" if is_namespace_address(target.via, target.node_id) else f"at {target.via}"
-            return f"no task is reachable through its node's gateway {place}"
+            location = "behind NAT" if is_namespace_address(target.via, target.node_id) else f"at {target.via}"
+            return f"no task is reachable through its node's gateway {location}"
         return (
             f"no task responds: {'timed out connecting to' if timed_out else 'nothing is listening on'} "
             f"{target.socket_path or f'{target.addr}:{target.port}'}"
