@@ -25,6 +25,8 @@ from swarmbus.kit.runtime.clock import SystemClock
 POLL_INTERVAL_S: Final = 0.1
 STOP_GRACE_S: Final = 3.0
 """Time for an interrupted restic to remove its lock."""
+BUSY_TIME_WEIGHT: Final = 0.1
+"""How much the time in which restic uses or waits for a CPU counts toward a stall. Deriving a key is slow by design."""
 SUMMARY_LINES: Final = 3
 SUMMARY_CHARACTERS: Final = 700
 _CLOCK: Final = SystemClock()
@@ -105,15 +107,18 @@ class ResticProcess:
 
         After each ``interval_s`` without progress, call ``may_continue``, and stop the process if it returns False.
         """
-        checked_at = self.progress_at
+        checked_at = polled_at = self.progress_at
         try:
             while not self._is_hopeless and not self._exits_within(POLL_INTERVAL_S):
-                progress_at = self.progress_at
-                if _CLOCK.monotonic() - max(progress_at, checked_at) > interval_s:
+                progress_at, now = self.progress_at, _CLOCK.monotonic()
+                excused_s = (now - polled_at) * (1 - BUSY_TIME_WEIGHT) if self._is_runnable() else 0
+                checked_at = max(progress_at, checked_at + excused_s)
+                if now - checked_at > interval_s:
                     if not may_continue(self) and self.progress_at == progress_at and self._process.poll() is None:
                         self.is_stalled = True
                         break
                     checked_at = _CLOCK.monotonic()
+                polled_at = _CLOCK.monotonic()
         finally:
             self._process.send_signal(signal.SIGINT)  # The signal has no effect if the process has already exited.
             if not self._exits_within(STOP_GRACE_S):
@@ -202,6 +207,13 @@ class ResticProcess:
                 yield from str(message.get("message")).splitlines()
             elif not message and not _RETRY.search(line) and _RECOVERED not in line:
                 yield line
+
+    def _is_runnable(self) -> bool:
+        try:
+            threads = Path(f"/proc/{self._process.pid}/task").iterdir()
+            return any((each / "stat").read_bytes().rpartition(b") ")[2].startswith(b"R") for each in threads)
+        except OSError:
+            return False
 
     def _exits_within(self, timeout_s: float) -> bool:
         try:
