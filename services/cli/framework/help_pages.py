@@ -91,7 +91,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "swarmctl node upgrade": (
         "swarmctl node upgrade --dry-run",
         "swarmctl node upgrade",
-        "swarmctl node upgrade --user root --package swarmbus_0.4.0_amd64.deb n4 n5",
+        "swarmctl node upgrade --user root --package swarmbus_0.5.0_amd64.deb n4 n5",
     ),
     "swarmctl node inspect": (
         "swarmctl node inspect n1",
