@@ -65,9 +65,9 @@ def test_changelog_starts_with_current_version_and_its_upgrade_notes() -> None:
     assert headings[1] == "### Upgrade notes"
     released = headings.index(f"## {VERSION}")
     assert [each for each in headings[:released] if each.startswith("## ")] in ([], ["## Unreleased"])
-    assert headings[released + 1 : released + 3] == ["### Upgrade notes", "### Highlights"]
+    assert headings[released + 1] == "### Upgrade notes"
     sections = {line.removeprefix("### ") for line in headings if line.startswith("### ")}
-    assert sections <= {"Upgrade notes", "Highlights", "Changed behavior", "Features", "Security fixes", "Fixes"}
+    assert sections == {"Upgrade notes", "Security fixes", "Highlights"}
 
 
 def test_troubleshooting_pages_quote_existing_messages() -> None:
