@@ -25,15 +25,20 @@ not_in_nav: |
 nav:
   - Overview: index.md
   - Get started:
-      - get-started/install.md
-      - get-started/quickstart.md
-      - get-started/deploy-from-source.md
-      - get-started/django.md
-      - get-started/team-cluster.md
+      - An application on one server:
+          - get-started/deploy-from-source.md
+          - guides/applications.md
+          - guides/git.md
+          - guides/migrate-from-heroku.md
+      - A cluster for users of Docker Swarm:
+          - get-started/team-cluster.md
+          - guides/deployments.md
+          - guides/migrate-from-docker-swarm.md
+      - On your computer:
+          - get-started/install.md
+          - get-started/quickstart.md
   - How-to guides:
       - Deploy:
-          - guides/applications.md
-          - guides/deployments.md
           - guides/autoscaling.md
           - guides/secrets.md
           - guides/volumes.md
@@ -41,9 +46,7 @@ nav:
           - guides/placement.md
           - guides/images.md
           - guides/databases.md
-          - guides/git.md
           - guides/ci-cd.md
-          - guides/migrate-from-docker-swarm.md
       - Network:
           - guides/service-discovery.md
           - guides/https.md

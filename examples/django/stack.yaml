@@ -1,5 +1,8 @@
 # A Django site with PostgreSQL, a migration, static files, a worker, and a nightly job.
-# docs/get-started/django.md explains each part.
+#
+#     openssl rand -hex 32 | swarmctl secret create django-key
+#     swarmctl env set ALLOWED_HOSTS=10.0.0.5
+#     swarmctl deploy
 name: notes
 
 x-app: &app

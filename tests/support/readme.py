@@ -18,9 +18,9 @@ WITHOUT_TERMINAL = {
 
 def read_first_run() -> tuple[str, str, str, str]:
     """Return the sections that start a node, deploy the example, restore a row, and stop the node."""
-    start, stop = _read_section("README.md", "## Try it", "## Limits").split("After the commands at the top")
-    transcript = _read_section("README.md", "# swarmbus", "## Run the demo")
-    guide = _read_section("docs/guides/databases.md", "## Deploy an application", "## Keep backups")
+    section = _read_section("README.md", "## Try it", "## Figures")
+    start, transcript, stop = re.split("An application goes live|Undo the typo", section)
+    guide = _read_section("docs/guides/databases.md", "## Deploy an application", "## Survive the loss")
     deployment, restore = guide.split("## Restore a deleted row")
     assert [step.command for step in steps(deployment)] == [step.command for step in steps(transcript)][:3]
     # The reader passes the time that `date` has printed.

@@ -61,7 +61,7 @@ def first_run(host: MinimalRoot, directory: Path, programs: Path, home: str, use
         enter = shlex.join(host.wrapper(user)) + f' env -C "$PWD" -u PYTHONPATH PATH={programs}:/usr/sbin:/usr/bin'
         for name in ("supervisor", "swarmctl"):
             (directory / "bin" / name).write_text(f'#!/bin/sh\nexec {enter} {name} "$@"\n')
-        start, transcript, restore, stop = read_first_run()
+        start, transcript, restore, _ = read_first_run()
         shell.run(f"cd {work}")
         try:
             follow(shell, start + transcript + restore.partition("### Or promote")[0])
@@ -72,7 +72,8 @@ def first_run(host: MinimalRoot, directory: Path, programs: Path, home: str, use
             assert list_accessible_paths(f"{home}/swarm/n1", wrapper=host.wrapper()) == []
             yield shell
         finally:
-            follow(shell, stop)
+            code, output = shell.run("supervisor down --tasks --state-dir ~/swarm/n1")
+            assert code == 0, output
 
 
 def test_root_with_private_python_and_failing_bubblewrap(host: MinimalRoot, directory: Path) -> None:

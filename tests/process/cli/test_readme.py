@@ -46,4 +46,4 @@ def test_readme_and_database_guide_deploy_roll_back_and_restore_row(shell: Shell
     assert follow(shell, start) == 2
     assert follow(shell, transcript) > 5
     assert follow(shell, restore) > 9
-    assert follow(shell, stop) == 1
+    assert follow(shell, stop) == 2
