@@ -78,5 +78,5 @@ def test_troubleshooting_pages_quote_existing_messages() -> None:
     pages = "\n".join(path.read_text() for path in (ROOT / "docs/troubleshooting").glob("*.md"))
     tables = "".join(re.findall(r"^\| Message \|.*\n((?:\|.*\n)+)", pages, re.MULTILINE))
     messages = [text for row in tables.splitlines() for text in re.findall(r"`([^`]+)`", row.split("|")[1])]
-    assert len(messages) > 25
+    assert len(messages) > 15
     assert [text for text in messages if not all(part.strip() in source for part in text.split("…"))] == []

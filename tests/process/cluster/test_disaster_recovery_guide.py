@@ -54,16 +54,15 @@ LOST_STORE = "Recover a single manager that lost its Raft store"
 SAFE_MODE = "The dispatcher crashes or stalls repeatedly"
 MISSING_DIRECTORY = "Recover from a missing state directory"
 UNLOCK_KEY = "Recover a lost unlock key"
-LEAK = "Respond to a leaked token or key"
 
 # The sections that each test follows, with their numbers of command blocks.
 DIAGNOSIS = "Diagnose a partial failure"
-VOLUME_SECTIONS = {LOST_VOLUME: 5}
+VOLUME_SECTIONS = {LOST_VOLUME: 4}
 IDENTITY_SECTIONS = {DUPLICATE: 1}
 RAFT_SECTIONS = {FAILED_NODE: 1, STALE_MANAGER: 0, CORRUPT_STORE: 1, LOST_QUORUM: 3}
-CLUSTER_SECTIONS = {LOST_MANAGERS: 3}
+CLUSTER_SECTIONS = {LOST_MANAGERS: 2}
 SINGLE_HOST_SECTIONS = {LOST_STORE: 1}
-REPAIR_SECTIONS = {DIAGNOSIS: 0, SAFE_MODE: 3, MISSING_DIRECTORY: 0, UNLOCK_KEY: 0, LEAK: 0}
+REPAIR_SECTIONS = {DIAGNOSIS: 0, SAFE_MODE: 3, MISSING_DIRECTORY: 0, UNLOCK_KEY: 0}
 
 
 def test_recovery_guide_has_no_section_or_command_block_without_test() -> None:
@@ -109,7 +108,7 @@ def recover_without_cluster(admin: Admin, database: Database, backed_up: list[in
     values = {"KEYFILE": "key", "/srv/backup": str(copy)}
     new = admin.create_cluster("n4")
     admin.run(LOST_VOLUME, "chown", values=values)
-    admin.follow(LOST_VOLUME, 5, values=values)
+    admin.follow(LOST_VOLUME, 4, values=values)
     database.create("node.role==manager")
     database.acknowledged = backed_up
     database.check(new)
@@ -130,7 +129,7 @@ def test_recovery_guide_recovers_volume_from_lost_node(tmp_path: Path) -> None:
         admin.run(LOST_VOLUME, "swarmctl volume rm", first)
         database.wait_for_server(second)
         admin.wait_for_output("1/1", "service", "ls")
-        admin.follow(LOST_VOLUME, 2)
+        database.load(tmp_path / "dump.sql")
         database.acknowledged = dumped
         database.check(second)
 
@@ -138,7 +137,7 @@ def test_recovery_guide_recovers_volume_from_lost_node(tmp_path: Path) -> None:
         first.start()
         admin.wait_for_state(first, "Ready")
         database.check(second)
-        admin.follow(LOST_VOLUME, 3, first)
+        admin.follow(LOST_VOLUME, 2, first)
         database.acknowledged = on_first
         database.check(first)
 
@@ -153,7 +152,7 @@ def test_recovery_guide_recovers_volume_from_lost_node(tmp_path: Path) -> None:
         # The host returns after its node was removed.
         admin.run(FAILED_NODE, "swarmctl node rm", first)
         admin.run(FAILED_NODE, "swarmctl cluster join-token")
-        admin.follow(LOST_VOLUME, 4, first)
+        admin.follow(LOST_VOLUME, 3, first)
         database.acknowledged = on_first
         database.check(first)
 
@@ -393,7 +392,7 @@ def abandon_lost_host(admin: Admin, database: Database, lost: SwarmNode) -> None
     """Start a database of a restored cluster with an empty volume, and remove its former node."""
     check_waits(admin, database, f"swarmctl volume rm --force --node {lost.name} {database.volume}")
     assert database.count_empty_starts() == 1
-    admin.run(LOST_MANAGERS, "swarmctl volume rm", lost, {"data": database.volume})
+    admin.run(LOST_VOLUME, "swarmctl volume rm", lost, {"data": database.volume})
     database.acknowledged = []
     database.initialize(admin.manager)
     listing = admin.run(LOST_MANAGERS, "swarmctl node ls --all").splitlines()
@@ -439,12 +438,12 @@ def test_recovery_guide_recovers_from_loss_of_all_managers(tmp_path: Path) -> No
         admin.follow(LOST_MANAGERS, 2, host)
         database.check(host)
         check_waits(admin, moved, "swarmctl volume pin moved-data n3")
-        admin.run(LOST_MANAGERS, "swarmctl volume pin", host, {"data": moved.volume})
+        admin.run(LOST_VOLUME, "swarmctl volume pin", host, {"data": moved.volume})
         moved.check(host)
 
         # The hosts share their ports, so the store is reachable only after the last host has left the old cluster.
         wait_for_backup_store(admin)
-        admin.run(LOST_MANAGERS, "swarmctl volume restore", values={"data": restored.volume}, reply="y")
+        admin.run(LOST_VOLUME, "swarmctl volume restore", values={"data": restored.volume}, reply="y")
         restored.acknowledged = backed_up
         restored.check(new)
 
@@ -487,7 +486,7 @@ def recover_and_rotate_unlock_key(admin: Admin) -> None:
     key = admin.run(UNLOCK_KEY, "swarmctl cluster unlock-key").split()[0]
     admin.manager.stop()
     admin.manager.start("--unlock-key", key)
-    admin.run(LEAK, "swarmctl cluster unlock-key --rotate")
+    admin.swarmctl("cluster", "unlock-key", "--rotate")
     assert admin.run(UNLOCK_KEY, "swarmctl cluster unlock-key").split()[0] != key
 
 
@@ -518,15 +517,15 @@ def test_recovery_guide_handles_safe_mode_missing_directory_and_leaks(tmp_path: 
         database.check(host)
 
         tokens = {admin.swarm.token(role, manager) for role in ("worker", "manager")}
-        admin.run(LEAK, "swarmctl cluster update")
+        admin.swarmctl("cluster", "update", "--rotate-join-token", "worker", "--rotate-join-token", "manager")
         assert tokens.isdisjoint(admin.swarm.token(role, manager) for role in ("worker", "manager"))
         (tmp_path / "password").write_text("rotated")
-        admin.run(LEAK, "swarmctl secret rotate", values={"NAME": "password", "FILE": "password"})
+        admin.swarmctl("secret", "rotate", "password", f"{tmp_path}/password")
         admin.wait_for_output("rotated", "exec", "db", "sh", "-c", 'cat "$SWARMBUS_SECRETS_DIR/password"')
         database.check(host)
-        admin.run(LEAK, "swarmctl node rm", leaked)
+        admin.swarmctl("node", "rm", "--force", leaked.name)
         assert leaked.wait_exit() != 0
-        assert "db" in admin.run(LEAK, "swarmctl history", values={"OBJECT": "db"})
+        assert "db" in admin.swarmctl("history", "db")
 
         recover_and_rotate_unlock_key(admin)
         database.check(host)

@@ -24,7 +24,7 @@ pytestmark = [
 
 GUIDE = ROOT / "docs" / "guides" / "autoscaling.md"
 QUEUE = "examples/scaling/queue.yaml"
-POLLED = ("swarmctl service ls", "swarmctl why", "swarmctl service logs", "swarmctl stats")
+POLLED = ("swarmctl service ls", "swarmctl why", "swarmctl logs", "swarmctl stats")
 """The commands that the reader repeats until the cluster has reacted. Every other command must work the first time."""
 
 
@@ -54,5 +54,5 @@ def test_autoscaling_guide_commands_work(tmp_path: Path) -> None:
     assert "Error distribution" not in report, report
     assert statuses.keys() == {200, 500}, report
     assert statuses[500] < statuses[200] / 20, report
-    jobs = re.findall(r"finished job (\d+)", printed["swarmctl service logs queue_worker"])
+    jobs = re.findall(r"finished job (\d+)", printed["swarmctl logs queue_worker"])
     assert len(jobs) == len(set(jobs)), "no job runs twice"

@@ -284,6 +284,20 @@ class Database:
         """Write the database to a file with ``pg_dump``."""
         file.write_text(self._admin.swarmctl("exec", self.service, f"{POSTGRES_BIN}/pg_dump"))
 
+    def load(self, file: Path) -> None:
+        """Run a dump with ``psql``."""
+        command = (
+            *SWARMCTL,
+            "-s",
+            self._admin.manager.control_socket,
+            "exec",
+            "-i",
+            self.service,
+            "psql",
+            "-Upostgres",
+        )
+        subprocess.run(command, input=file.read_bytes(), env=clean_environment(), timeout=scaled(COMMAND_S), check=True)
+
     def list_tasks(self) -> set[str]:
         """Return every task that has ever started, as HOSTNAME.ID."""
         return {each.name for each in self._sockets.iterdir()}
