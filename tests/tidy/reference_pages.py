@@ -50,7 +50,7 @@ def _commands(group: CommandGroup) -> Iterator[str]:
         others = [f"`{name}`" for name in command.aliases]
         if command.name != group.name:
             yield f"### {group.name} {command.name}"
-            yield _sentence(command.summary) + (f" Aliases: {', '.join(others)}." if others else "")
+            yield _sentence(command.description) + (f" Aliases: {', '.join(others)}." if others else "")
         yield f"    {_usage(parser)}"
         yield from _flags(parser, hidden=("--help", "--socket"))
         yield from _examples(parser.prog)

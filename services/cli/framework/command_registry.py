@@ -50,6 +50,8 @@ class Command(Struct, frozen=True, kw_only=True):
     """Names that are accepted but left out of help and shell completion."""
     is_internal: bool = False
     """Whether only the cluster's own tasks run the command, so that help and shell completion leave it out."""
+    preferred: str = ""
+    """The usual way to do the same task, if there is one. The group's help then leaves this command out."""
     tail: TrailingArgumentsMode = TrailingArgumentsMode.NONE
     usage: str = ""
     """The text after the flags in the usage line."""
@@ -64,6 +66,20 @@ class Command(Struct, frozen=True, kw_only=True):
     def accepted_names(self) -> tuple[str, ...]:
         return (self.name, *self.aliases, *self.hidden_aliases)
 
+    @property
+    def description(self) -> str:
+        """The text that starts the command's help and its entry in the reference."""
+        advice = f" In most cases, use {self.preferred} instead." if self.preferred else ""
+        return f"{self.summary[:1].upper()}{self.summary[1:]}.{advice}"
+
+
+class HelpSection(Enum):
+    """The headings of the main help."""
+
+    APPLICATION = "run an application on one server"
+    CLUSTER = "run a cluster, as with Docker Swarm"
+    OPERATE = "operate a server or a cluster"
+
 
 class CommandGroup(Struct, frozen=True, kw_only=True):
     """A top-level command, whose subcommands are listed in the ``COMMANDS`` constant of its module.
@@ -73,8 +89,8 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
 
     name: str
     summary: str
-    section: str = ""
-    """The heading in the main help. Without one, only ``swarmctl help commands`` describes the command."""
+    section: HelpSection | None = None
+    """The heading in the main help. Without one, only ``swarmctl help commands`` lists the command."""
     module: str = ""
     """The full name of the module, if it isn't the one in ``subcommands`` that is named after the command."""
     after: str = ""
@@ -157,7 +173,7 @@ def with_extensions(command: Command) -> Command:
 def build_command_parser(group: CommandGroup, command: Command) -> CommandParser:
     prog = f"swarmctl {group.name}" if command.name == group.name else f"swarmctl {group.name} {command.name}"
     usage = f"{prog} [flags] {command.usage}" if command.usage else None
-    parser = CommandParser(prog, command.summary[:1].upper() + command.summary[1:] + ".", usage=usage)
+    parser = CommandParser(prog, command.description, usage=usage)
     socket_help = f"control socket or context name (default: ${SOCKET_VARIABLE}, then the well-known socket)"
     parser.add_argument("-s", "--socket", metavar="PATH", help=socket_help)
     command.arguments(parser)
@@ -170,38 +186,46 @@ def build_command_parser(group: CommandGroup, command: Command) -> CommandParser
 
 
 _CORE_GROUPS = (
-    CommandGroup(name="init", summary="create a cluster on a remote host", section="get started"),
-    CommandGroup(name="why", summary="explain why an object isn't in its desired state", section="get started"),
-    CommandGroup(name="service", summary="manage services", section="applications"),
-    CommandGroup(name="secret", summary="manage secrets", section="applications"),
-    CommandGroup(name="volume", summary="manage volumes", section="applications"),
-    CommandGroup(name="network", summary="manage networks", section="applications"),
-    CommandGroup(name="logs", summary="show task logs", section="inspect"),
-    CommandGroup(name="exec", summary="run a command inside a task", section="inspect"),
-    CommandGroup(name="stats", summary="show resource usage and metrics history", section="inspect"),
-    CommandGroup(name="top", summary="show a live view of the cluster", section="inspect"),
-    CommandGroup(name="events", summary="stream cluster events", section="inspect"),
-    CommandGroup(name="node", summary="manage nodes", section="cluster"),
-    CommandGroup(name="cluster", summary="manage cluster settings and join tokens", section="cluster"),
-    CommandGroup(name="backup", summary="back up or recover the cluster", section="cluster"),
-    CommandGroup(name="user", summary="manage users for remote access", section="cluster"),
-    CommandGroup(name="context", summary="manage connections to remote clusters", section="cluster"),
+    CommandGroup(
+        name="init", summary="set up a server over SSH, or recover a lost one", section=HelpSection.APPLICATION
+    ),
+    CommandGroup(
+        name="logs", summary="show the logs of applications, services, or tasks", section=HelpSection.APPLICATION
+    ),
+    CommandGroup(name="node", summary="add, drain, upgrade, and remove nodes", section=HelpSection.CLUSTER),
+    CommandGroup(name="service", summary="manage services", section=HelpSection.CLUSTER),
+    CommandGroup(name="secret", summary="manage secrets", section=HelpSection.CLUSTER),
+    CommandGroup(name="volume", summary="manage volumes", section=HelpSection.CLUSTER),
+    CommandGroup(name="why", summary="explain why an object isn't in its desired state", section=HelpSection.OPERATE),
+    CommandGroup(
+        name="backup",
+        summary="back up the cluster, so that `init --recover` can restore it",
+        section=HelpSection.OPERATE,
+    ),
+    CommandGroup(name="user", summary="manage users for remote access", section=HelpSection.OPERATE),
+    CommandGroup(name="context", summary="manage connections to remote clusters", section=HelpSection.OPERATE),
     CommandGroup(name="attach", summary="attach to a task's main process"),
+    CommandGroup(name="cluster", summary="manage cluster settings and join tokens"),
     CommandGroup(name="completion", summary="print a shell completion script"),
     CommandGroup(name="config", summary="manage configs"),
     CommandGroup(name="cp", summary="copy files to or from a task"),
+    CommandGroup(name="events", summary="stream cluster events"),
+    CommandGroup(name="exec", summary="run a command inside a task"),
     CommandGroup(name="extension", summary="manage custom resource types"),
     CommandGroup(name="history", summary="show an object's change history"),
     CommandGroup(name="image", summary="distribute images without a registry"),
-    CommandGroup(name="port-forward", summary="forward local ports to a task"),
+    CommandGroup(name="network", summary="manage networks"),
     CommandGroup(name="operation", summary="follow and cancel long operations"),
+    CommandGroup(name="port-forward", summary="forward local ports to a task"),
     CommandGroup(name="quota", summary="manage resource quotas of stacks"),
     CommandGroup(name="rebalance", summary="rebalance tasks across nodes"),
     CommandGroup(name="registry", summary="manage logins for image registries"),
     CommandGroup(name="resource", summary="manage custom resources"),
     CommandGroup(name="static", summary="serve a directory as a static site"),
+    CommandGroup(name="stats", summary="show resource usage and metrics history"),
     CommandGroup(name="support-bundle", summary="collect diagnostics into a file"),
     CommandGroup(name="task", summary="manage tasks"),
+    CommandGroup(name="top", summary="show a live view of the cluster"),
     CommandGroup(name="uninstall", summary="remove swarmbus from a host"),
     CommandGroup(name="version", summary="show the swarmctl and node versions"),
 )

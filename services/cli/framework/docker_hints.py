@@ -6,8 +6,9 @@ A test checks that every flag and subcommand of the installed Docker CLI either 
 from __future__ import annotations
 
 _ENV_HINT = "for an application's variables, use `swarmctl env set APP NAME=VALUE`, `env unset`, or `env ls`"
+_JOIN_HINT = "to add a host to the cluster, run `swarmctl node add USER@HOST`"
 NOUNS = {
-    "addons": "try `swarmctl db ls`",
+    "addons": "`swarmctl deploy --setup` creates the databases that an application needs, and `swarmctl db ls` lists them",
     "apps": "try `swarmctl app ls` or `swarmctl app info`",
     "config": _ENV_HINT,
     "domains": "try `swarmctl app domain add HOST` or `swarmctl app domain ls`",
@@ -18,15 +19,15 @@ NOUNS = {
     "ps:scale": "try `swarmctl app scale web=2`",
     "restart": "try `swarmctl app restart`, or `swarmctl service update --force SERVICE`",
     "releases": "try `swarmctl history APP`, or `swarmctl deploy --rollback`",
-    "swarm": "use `swarmctl cluster` for settings and join tokens, and `supervisor up` to create or join a cluster",
+    "rollback": "try `swarmctl deploy --rollback` for an application, or `swarmctl stack rollback STACK`",
+    "swarm": "use `swarmctl init` to create a cluster, `swarmctl node add` to add a host, and `swarmctl cluster` for settings",
     "container": "containers run as tasks: try `swarmctl task` or `swarmctl service ps`",
     "ps": "try `swarmctl app info`, `swarmctl service ps SERVICE`, or `swarmctl task ls`",
     "ls": "try `swarmctl service ls` or `swarmctl node ls`",
     "info": "try `swarmctl app info`, or `swarmctl cluster inspect` and `swarmctl node ls`",
     "inspect": "try `swarmctl service inspect SERVICE`; other object types also have `inspect`",
     "compose": "try `swarmctl stack deploy -c FILE STACK`",
-    "join": "to join a host, run `supervisor up --join-addr HOST:PORT --join-token TOKEN` on it",
-    "init": "run `supervisor up` to create a cluster",
+    "join": _JOIN_HINT,
 }
 _NETWORK_CONNECT_HINT = (
     "use the node's container engine for standalone containers, or `swarmctl service update --network-add` for tasks"
@@ -36,7 +37,7 @@ VERBS = {
     "app create": "run `swarmctl deploy` in the application's directory",
     "app logs": "try `swarmctl logs APP`",
     "app rm": "try `swarmctl stack rm APP`",
-    "app rollback": "try `swarmctl stack rollback APP`",
+    "app rollback": "run `swarmctl deploy --rollback` in the application's directory",
     "config get": _ENV_HINT,
     "config set": _ENV_HINT,
     "config unset": _ENV_HINT,
@@ -53,8 +54,8 @@ VERBS = {
     "stack logs": "try `swarmctl logs SERVICE`; `swarmctl stack services STACK` lists the services",
     "stack up": "try `swarmctl stack deploy -c FILE STACK`",
     "swarm ca": "`swarmctl cluster inspect` shows the root CA's digest, and `swarmctl cluster rotate-ca` rotates it",
-    "swarm init": "run `supervisor up` to create a cluster, and `swarmctl cluster update` to configure it",
-    "swarm join": "to join a host, run `supervisor up --join-addr HOST:PORT --join-token TOKEN` on it",
+    "swarm init": "run `swarmctl init USER@HOST` to create a cluster, and `swarmctl cluster update` to configure it",
+    "swarm join": _JOIN_HINT,
     "swarm join-token": "try `swarmctl cluster join-token worker`",
     "swarm leave": "run `supervisor leave` to remove a node from the cluster",
     "swarm unlock": "`supervisor unlock` unlocks a manager",

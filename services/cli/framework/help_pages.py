@@ -24,12 +24,12 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     ),
     "swarmctl env set": (
         "swarmctl env set DEBUG=false ALLOWED_HOSTS=shop.example.org",
-        "swarmctl env set shop SECRET_KEY",
-        "swarmctl env set shop --env-file production.env",
+        "swarmctl env set SECRET_KEY",
+        "swarmctl env set --env-file production.env",
     ),
     "swarmctl run": (
         "swarmctl run python manage.py createsuperuser",
-        "swarmctl run --process worker shop -- sh",
+        "swarmctl run --process worker -- sh",
     ),
     "swarmctl volume backup": (
         "swarmctl volume backup data --to n4:/srv/backup --schedule '0 3 * * *'",
@@ -109,7 +109,6 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "swarmctl node update": (
         "swarmctl node update --label-add zone=a n1",
         "swarmctl node update --label-rm zone n1",
-        "swarmctl node update --role manager n2",
     ),
     "swarmctl node drain": (
         "swarmctl node drain n4",
@@ -163,9 +162,8 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl service logs --since 10m --timestamps web",
     ),
     "swarmctl logs": (
-        "swarmctl logs -f --app shop",
+        "swarmctl logs -f",
         "swarmctl logs --tail 20 web",
-        "swarmctl logs -f web.1",
         "swarmctl logs --since 10m --node n2",
     ),
     "swarmctl stack deploy": (
@@ -174,10 +172,12 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl stack deploy -c shop.yaml --name shop-pr-7 --ttl 3d",
     ),
     "swarmctl deploy": (
+        "swarmctl deploy --setup",
         "swarmctl deploy",
-        "swarmctl deploy --print --output stack.yaml",
         "swarmctl deploy --rollback",
     ),
+    "swarmctl app domain": ("swarmctl app domain add shop.example.org", "swarmctl app domain ls"),
+    "swarmctl stack rollback": ("swarmctl stack rollback shop", "swarmctl stack rollback --to 3 shop"),
     "swarmctl stack plan": (
         "swarmctl stack plan -c shop.yaml shop",
         "swarmctl stack plan -c shop.yaml -c production.yaml shop",

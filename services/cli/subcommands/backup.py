@@ -244,12 +244,14 @@ COMMANDS = (
     Command(
         name="create",
         summary="save the cluster state to an encrypted file",
+        preferred="`swarmctl backup enable`",
         arguments=_add_create_arguments,
         run=_create_backup,
     ),
     Command(
         name="verify",
         summary="check a backup file's integrity and summarize its contents",
+        preferred="`swarmctl backup enable` and `swarmctl backup status`",
         arguments=_add_verify_arguments,
         run=_verify_backup,
         needs_node=False,
@@ -257,6 +259,7 @@ COMMANDS = (
     Command(
         name="restore",
         summary="restore a backup file into a new cluster",
+        preferred="a recovery kit with `swarmctl init --recover`",
         arguments=_add_restore_arguments,
         run=_restore_backup,
     ),

@@ -359,7 +359,14 @@ COMMANDS = (
         arguments=_add_join_token_arguments,
         run=_show_or_rotate_join_token,
     ),
-    Command(name="ls", summary="list clusters", arguments=add_list_output_flags, run=_list_clusters, aliases=("list",)),
+    Command(
+        name="ls",
+        summary="list clusters",
+        preferred="`swarmctl cluster inspect`",
+        arguments=add_list_output_flags,
+        run=_list_clusters,
+        aliases=("list",),
+    ),
     Command(
         name="rotate-ca",
         summary="rotate the root CA certificate, one node at a time",

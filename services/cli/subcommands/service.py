@@ -472,7 +472,7 @@ COMMANDS = (
     ),
     Command(
         name="rollback",
-        summary="roll back a service to its previous spec and wait until it converges",
+        summary="undo the last update of one service; for a stack, use `stack rollback`",
         arguments=_add_rollback_arguments,
         run=_roll_back_service,
     ),
@@ -501,7 +501,12 @@ COMMANDS = (
         run=_scale_services,
     ),
     Command(
-        name="logs", summary="show task logs", arguments=_add_logs_arguments, run=show_service_logs, aliases=("log",)
+        name="logs",
+        summary="show task logs",
+        preferred="`swarmctl logs`",
+        arguments=_add_logs_arguments,
+        run=show_service_logs,
+        aliases=("log",),
     ),
     Command(
         name="rm",

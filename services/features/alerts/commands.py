@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
+from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart, HelpSection
 
 PART = CommandsPart(
     groups=(
         CommandGroup(
             name="alert",
             summary="manage alerts about issues",
-            section="inspect",
+            section=HelpSection.OPERATE,
+            after="backup",
             module="swarmbus.features.alerts.cli.alert",
         ),
     )

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
+from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart, HelpSection
 
 PART = CommandsPart(
     groups=(
         CommandGroup(
             name="db",
             summary="manage PostgreSQL and Valkey databases",
-            section="applications",
-            after="secret",
+            section=HelpSection.OPERATE,
+            after="backup",
             module=f"{__package__}.cli.db",
         ),
     ),

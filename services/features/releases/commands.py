@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
+from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart, HelpSection
 
 PART = CommandsPart(
     groups=(
         CommandGroup(
             name="stack",
-            summary="manage stacks defined in Compose files",
-            section="applications",
-            after="why",
+            summary="deploy Compose files, and roll them back",
+            section=HelpSection.CLUSTER,
+            after="node",
             module=f"{__package__}.cli.stack",
         ),
     )

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart
+from swarmbus.cli.framework.command_registry import CommandGroup, CommandsPart, HelpSection
 
 PART = CommandsPart(
     groups=(
         CommandGroup(
             name="import",
             summary="migrate stacks and services from Docker Swarm",
-            section="get started",
+            section=HelpSection.CLUSTER,
             module="swarmbus.features.swarm_migration.cli.import_docker",
         ),
     )

@@ -138,7 +138,7 @@ def test_database_adopts_volume_and_keeps_it_after_failure(node: SwarmNode, db: 
     db.run(*adopt, "postgres:18")
     db.run("create", "diary")
     db.run("stop", "diary")
-    assert "swarmctl backup create" in db.run("promote", "found", "--replace", "diary", "--force")
+    assert "if you keep backup files" in db.run("promote", "found", "--replace", "diary", "--force")
     assert db.query("diary", ORDERS) == "1"
     wait_until(lambda: db.list()["diary"].get("restorable"), "the archive continues", timeout_s=120)
 

@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.process
 SWARMCTL = (sys.executable, "-P", "-m", "swarmbus.cli.swarmctl")
 COMMANDS = {
-    "releases": ("commands", "stack"),
+    "releases": ("", "stack"),  # `help commands` would import the features that need this one.
     "applications": ("commands", "deploy"),
     "alerts": ("commands", "alert"),
     "volume_moves": ("volume", "mv"),
@@ -62,8 +62,8 @@ def test_modules_and_help_load_without_feature(feature: str, tmp_path: Path) -> 
         skipped = ["swarmbus.features.databases", "swarmbus.features.recovery"]
     assert run_release(source, sys.executable, "-P", "-c", IMPORT_EVERYTHING, *skipped).strip() == str(source)
     topic, command = COMMANDS[feature]
-    assert f"  {command}  " in run_release(ROOT, *SWARMCTL, "help", topic)
-    assert f"  {command}  " not in run_release(source, *SWARMCTL, "help", topic)
+    assert f"  {command}  " in run_release(ROOT, *SWARMCTL, "help", *topic.split())
+    assert f"  {command}  " not in run_release(source, *SWARMCTL, "help", *topic.split())
 
 
 @pytest.mark.parametrize("kept", [(), ("releases",)], ids=["core", "releases"])

@@ -705,7 +705,7 @@ USAGE = [
     (["servce", "ls"], "did you mean service?"),
     (["swarm", "join-token", "worker"], "swarmctl cluster join-token worker"),
     (["service", "creat"], "did you mean create?"),
-    (["scale", "web=3"], "try `swarmctl service scale`"),
+    (["scale", "web=3"], "try `swarmctl app scale` or `swarmctl service scale`"),
     (["cluster", "unlock"], "`supervisor unlock`"),
     (["node", "ls", "--filter", "role=managers"], "did you mean manager?"),
     (["service"], "available subcommands"),

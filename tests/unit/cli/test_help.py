@@ -10,6 +10,7 @@ import pytest
 
 from swarmbus.cli import supervisor, swarmctl
 from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, build_command_parser, list_command_groups
+from swarmbus.cli.framework.docker_hints import NOUNS, VERBS
 from swarmbus.cli.framework.help_pages import EXAMPLES
 
 FROM_CI = Path(__file__).parents[3] / "docs" / "guides" / "ci-cd.md"
@@ -18,13 +19,17 @@ LISTED = [
     *((command, example) for command, examples in EXAMPLES.items() for example in examples),
     *((command, example) for example, command in IN_PIPELINES),
 ]
+SUBCOMMANDS = {
+    f"{group.name} {each.name}": each for group in list_command_groups() for each in group.list_subcommands()
+}
 FIRST = (
     "supervisor up",
     "swarmctl node ls",
     "swarmctl service create",
     "swarmctl service update",
     "swarmctl service scale",
-    "swarmctl service logs",
+    "swarmctl logs",
+    "swarmctl deploy",
     "swarmctl stack deploy",
     "swarmctl secret create",
     "swarmctl exec",
@@ -93,13 +98,45 @@ def test_service_restart_suggests_forced_update(capsys: pytest.CaptureFixture[st
     assert "service update --force SERVICE" in capsys.readouterr().err
 
 
-def test_main_help_fits_terminal_and_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_main_help_fits_terminal_and_shows_both_paths(capsys: pytest.CaptureFixture[str]) -> None:
     assert swarmctl.main(["--help"]) == 0
     text = capsys.readouterr().out
-    assert len(text.splitlines()) <= 45
+    assert len(text.splitlines()) <= 32
     assert max(map(len, text.splitlines())) <= 80
-    assert re.findall(r"^  (\w+) ", text, re.MULTILINE)[:3] == ["init", "deploy", "why"]
-    assert {group.name for group in list_command_groups()} <= set(re.findall(r"[\w-]+", text))
+    _, application, cluster, *_ = (re.findall(r"^  (\w+) ", part, re.MULTILINE) for part in text.split("\n\n"))
+    assert (application[:2], cluster[:2]) == (["init", "deploy"], ["node", "stack"])
+
+
+def _print_help(capsys: pytest.CaptureFixture[str], *topic: str) -> str:
+    assert swarmctl.main(["help", *topic]) == 0
+    return capsys.readouterr().out
+
+
+def test_help_commands_lists_every_public_command(capsys: pytest.CaptureFixture[str]) -> None:
+    listed = {line.strip().partition("  ")[0] for line in _print_help(capsys, "commands").splitlines()}
+    assert listed == {*(group.name for group in list_command_groups()), *SUBCOMMANDS}
+
+
+def test_alternative_commands_are_listed_only_in_reference(capsys: pytest.CaptureFixture[str]) -> None:
+    alternatives = {name: command for name, command in SUBCOMMANDS.items() if command.preferred}
+    assert alternatives.keys() >= {"service logs", "db create", "db attach", "backup create"}
+    for name, command in alternatives.items():
+        group = name.split()[0]
+        assert f"\n  {command.name} " not in _print_help(capsys, group)
+        assert swarmctl.main([group]) == 2
+        assert command.name not in re.findall(r"[\w-]+", capsys.readouterr().err)
+        examples = (example for owner, example in LISTED if owner != f"swarmctl {name}")
+        assert [text for text in (*examples, *NOUNS.values(), *VERBS.values()) if f"swarmctl {name}" in text] == []
+
+        assert "".join(command.preferred.split()) in "".join(_print_help(capsys, *name.split()).split())
+        assert swarmctl.main([swarmctl.COMPLETE, group, ""]) == 0
+        assert re.search(rf"^{command.name}\b", capsys.readouterr().out, re.MULTILINE)
+
+
+@pytest.mark.parametrize("topic", ["commands", *sorted({name.split()[0] for name in SUBCOMMANDS})])
+def test_command_summaries_are_aligned(topic: str, capsys: pytest.CaptureFixture[str]) -> None:
+    rows = _print_help(capsys, topic).rpartition("subcommands:\n")[2].partition("\n\n")[0].splitlines()
+    assert len({row.rindex("  ") for row in rows}) == 1
 
 
 @pytest.mark.parametrize(("topic", "line"), [("commands", "manage custom resources"), ("exit-codes", "no such object")])

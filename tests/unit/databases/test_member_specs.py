@@ -132,7 +132,7 @@ N1, N2, N3 = map(build_node, ("n1", "n2", "n3"))
 @pytest.mark.parametrize(
     ("nodes", "constraints", "hint"),
     [
-        ([N1], (), "add 2 more with the command from `swarmctl cluster join-token manager`"),
+        ([N1], (), "add 2 more with `swarmctl node add --role manager USER@HOST`"),
         ([N1, N2, build_node("w", Role.WORKER)], (), "run `swarmctl node promote w`"),
         ([N1, N2, N3, build_node("old", Role.WORKER, ())], (), "`swarmctl node upgrade`"),
         ([N1, N2, replace(N3, spec=replace(N3.spec, availability=Availability.DRAIN))], (), "check n3"),

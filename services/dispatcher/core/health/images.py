@@ -38,7 +38,7 @@ def find_image_issues(context: IssueContext, service: Service) -> Iterator[Issue
             "the cluster keeps trying to copy it: check for disk space with ",
             swarmctl("node df", format_node_reference(view, found.candidate)),
             ", and for failed downloads with ",
-            swarmctl("service logs", found.store),
+            swarmctl("logs", found.store),
         )
     else:
         text, remedy = f"no available node has {about}, so new tasks can fail", _suggest_upload(context, service)

@@ -73,7 +73,7 @@ def add_deploy_arguments(parser: CommandParser) -> None:
     )
     add_boolean_flag(parser, "--print", help="print the application's generated stack file, without deploying")
     parser.add_argument("--output", metavar="FILE", help="with --print, write to this file, which must not exist")
-    add_boolean_flag(parser, "--rollback", help="restore the previous release, as stack rollback does")
+    add_boolean_flag(parser, "--rollback", help="restore the previous release")
     add_hidden_flag_alias(parser, "--back", "--rollback")
     parser.add_argument("--to", metavar="VERSION", help="restore the release with this number or version")
     add_boolean_flag(parser, "--prune", help="remove the application's services that are no longer in the file")
@@ -84,6 +84,7 @@ def add_deploy_arguments(parser: CommandParser) -> None:
     )
     add_hidden_flag_alias(parser, "--take-over", "--replace")
     add_source_deploy_flags(parser)
+    parser.epilog = "To deploy with `git push`, first run `git remote add swarmbus swarmbus::APP`."
     for other in ("--dry-run", "--print"):
         parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag=other)
     for other in ("--print", "--rollback", "--to"):

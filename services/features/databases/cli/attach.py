@@ -116,6 +116,7 @@ COMMANDS = (
     Command(
         name="attach",
         summary="give an application the URL and the password of a database",
+        preferred="`swarmctl deploy --setup` or a stack file's `x-database`",
         arguments=_add_attach_arguments,
         run=_attach,
     ),

@@ -365,6 +365,7 @@ COMMANDS: Final = (
     Command(
         name="create",
         summary="create a database with continuous backups",
+        preferred="`swarmctl deploy --setup` or a stack file's `x-database`",
         arguments=_add_create_arguments,
         run=_create_database,
     ),

@@ -137,7 +137,7 @@ async def _print_retired(context: Context, name: str, retired: str) -> None:
     if any(is_background_copy(each.spec.task) for each in await context.client.services.list()):
         return  # The leader backs up the new state.
     context.output.print_to_stderr(
-        f"take a new cluster backup with `swarmctl backup create`, because an earlier one gives {name} the previous data"
+        f"if you keep backup files of the cluster, create a new one, because an earlier one gives {name} the previous data"
     )
 
 

@@ -100,9 +100,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
         workers = [each for each in workers if not get_site(each)]
         steps = [f"run `swarmctl node promote {_join_names(workers[:missing], ' ')}`"] if workers else []
         if missing > len(workers):
-            steps.append(
-                f"add {missing - len(workers)} more with the command from `swarmctl cluster join-token manager`"
-            )
+            steps.append(f"add {missing - len(workers)} more with `swarmctl node add --role manager USER@HOST`")
         reason = f"it needs {MANAGERS_MIN} managers, and the cluster has {len(managers)}"
         raise _build_error(database, reason, ", and ".join(steps))
     # Every node's gateway serves the database's port, and an earlier release would send clients to standbys too.
@@ -115,7 +113,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
     if len(able) < MEMBERS:
         unable = _join_names([each for each in current if each not in able], ", ")
         reason = f"it needs {MEMBERS} ready, active nodes that can run it, and the cluster has {len(able)}"
-        hint = f"check {unable} with `swarmctl node ls`, or add a node with the command from `swarmctl cluster join-token worker`"
+        hint = f"check {unable} with `swarmctl node ls`, or add a node with `swarmctl node add USER@HOST`"
         raise _build_error(database, reason, hint)
     if len(eligible) < MEMBERS:
         reason = f"it needs {MEMBERS} nodes, and the constraints {', '.join(constraints)} match {len(eligible)}"

@@ -25,7 +25,7 @@ class ReportRemedies(NamedTuple):
 
 def build_report_remedies(name: str) -> ReportRemedies:
     archiver = f"{name}-archiver"
-    logs = suggest("see ", swarmctl("service logs", archiver))
+    logs = suggest("see ", swarmctl("logs", archiver))
     retry = suggest("the archiver retries automatically; ", logs)
     export = swarmctl("db export", name, "-o", Placeholder("FILE"))
     sessions = suggest(

@@ -131,7 +131,7 @@ async def preview_promotion(context: Context, name: str, *, volume: str, replace
             return outcome
         return (
             f"{outcome}\n"
-            f"take a new cluster backup with `swarmctl backup create`, because an earlier one gives {old.name} that data"
+            f"if you keep backup files of the cluster, create a new one, because an earlier one gives {old.name} that data"
         )
 
     return Preview(f"Give {old.name} the data of {name}", arguments, (name, old.name), effects, warnings, run)

@@ -83,6 +83,10 @@ async def _prepare_init(context: Context, flags: argparse.Namespace) -> Run | No
 
 
 RECOVER: Final = Command(
-    name="recover", summary="recover a lost cluster into this new one", arguments=_add_arguments, run=_recover
+    name="recover",
+    summary="recover a lost cluster into this new one",
+    preferred="`swarmctl init --recover`",
+    arguments=_add_arguments,
+    run=_recover,
 )
 EXTENSION: Final = CommandExtension(arguments=_add_init_arguments, prepare=_prepare_init)
