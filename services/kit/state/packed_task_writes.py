@@ -158,7 +158,7 @@ def unpack_in_bulk(
         return None
     if isinstance(group, CreatedTasks):
         return None if any(before) else _create_in_bulk(group, view, version, at)
-    return _update_in_bulk(group, cast("Sequence[Task]", before), view, version, at) if all(before) else None
+    return _update_in_bulk(group, cast("Sequence[Task]", before), version, at) if all(before) else None
 
 
 def _create_in_bulk(created: CreatedTasks, view: StoreView, version: int, at: float) -> list[Pair] | None:
@@ -167,9 +167,7 @@ def _create_in_bulk(created: CreatedTasks, view: StoreView, version: int, at: fl
     return [(None, new) for *_, new in _unpack_task_creates(created, view, version, at) if new is not None]
 
 
-def _update_in_bulk(
-    updated: UpdatedTasks, before: Sequence[Task], view: StoreView, version: int, at: float
-) -> list[Pair] | None:
+def _update_in_bulk(updated: UpdatedTasks, before: Sequence[Task], version: int, at: float) -> list[Pair] | None:
     if updated.desired is not None or updated.reason is not None or updated.places.generic:
         return None
     statuses: Iterable[TaskStatus]

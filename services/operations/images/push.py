@@ -213,11 +213,11 @@ async def upload_image(
     return target.port, digest
 
 
-async def copy_image_to_stack(context: Context, image: str, stack: str, name: str = "") -> str:
+async def copy_image_to_stack(context: Context, image: str, stack: str) -> str:
     """Copy an uploaded image to a stack's part of the store, within the cluster, and return its reference there.
 
-    ``name`` replaces the last component of the repository. An image of an external registry is returned unchanged. An
-    operator can copy only between their own stacks. Raises a SwarmError.
+    An image of an external registry is returned unchanged. An operator can copy only between their own stacks. Raises a
+    SwarmError.
     """
     if not image_names.is_in_builtin_registry(image) or image_names.find_image_stack(image) == stack:
         return image
@@ -240,7 +240,7 @@ async def copy_image_to_stack(context: Context, image: str, stack: str, name: st
     if not copies:
         raise FailedPrecondition(f"cannot copy {image_names.format_image(image)} to stack {stack} on {failure}")
     repository, tag, digest = image_names.split_image(image)
-    path = name or repository.split("/", 2 if image_names.find_image_stack(image) else 1)[-1]
+    path = repository.split("/", 2 if image_names.find_image_stack(image) else 1)[-1]
     return f"{build_cluster_image_reference(f'{path}:{tag}', target.port, stack)}@{digest}"
 
 

@@ -177,7 +177,6 @@ async def new_database(
     major_version: int | None = None,
     *,
     stack: str = "",
-    declared_as: str = "",
     is_preview: bool = False,
     confine: bool = False,
     source: Database | None = None,
@@ -210,7 +209,6 @@ async def new_database(
         instance=new_instance(name, engine, major_version or max(versions), is_preview=is_preview),
         port=_choose_ports(name, 1, services, taken_ports)[0],
         stack=stack,
-        declared_as=declared_as,
         has_network=confine or choose_stack_network_driver(nodes) == OVERLAY,
         is_confined=confine,
         is_reloadable=True,
@@ -755,12 +753,10 @@ async def run_in_server(
     )
 
 
-async def run_in_archiver(
-    context: Context, database: Database, program: Program, *arguments: str, data: bytes = b""
-) -> bytes:
+async def run_in_archiver(context: Context, database: Database, program: Program, *arguments: str) -> bytes:
     """Like ``run_in_server``, in the archiver's task."""
     return await run_in_task(
-        context, await find_archiver_task(context, database), (*PROGRAM, program.value, *arguments), data
+        context, await find_archiver_task(context, database), (*PROGRAM, program.value, *arguments)
     )
 
 

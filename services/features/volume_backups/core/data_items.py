@@ -26,8 +26,6 @@ class RecoverySource(Value, frozen=True, kw_only=True):
 class ProblemKind(StrEnum):
     NO_COPY = "no-copy"
     """No source has a copy at or before the requested time."""
-    AMBIGUOUS = "ambiguous"
-    """The copies have several open branches."""
     UNREADABLE = "unreadable"
     """The item's repository is damaged."""
 
