@@ -14,7 +14,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.traefik import build_traefik_config, format_backend_address, list_discoverable_backends
+from swarmbus.gateway.core.dns import list_discoverable_backends
+from swarmbus.gateway.core.traefik import build_traefik_config, format_backend_address
 from swarmbus.kit.messages.routes import IngressStatus, LatencyCounts, Route
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.model.ids import TaskId

@@ -73,6 +73,20 @@ class LookupResult(NamedTuple):
     """Whether the name identifies a port, and has SRV records instead of addresses."""
 
 
+def list_discoverable_backends(route: Route) -> list[Backend]:
+    """Return the tasks for external clients. Canary tasks are omitted, because those clients would ignore the share.
+
+    A task that listens on a Unix socket is omitted too, because any local user could bind its TCP port. So is a
+    task behind NAT, whose address is private, and the task of a slot's port, which can be in any state.
+    """
+    backends = () if route.ingress.slot or route.ingress.task_socket else route.backends
+    return [
+        each
+        for each in backends
+        if not (each.draining or each.is_canary or is_namespace_address(each.via, each.node_id))
+    ]
+
+
 class Zone:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._services: dict[str, dict[str, Backend]] = {}
@@ -80,12 +94,8 @@ class Zone:
         for route in routes:
             service = route.service_name.lower()
             # Omit the task addresses from DNS if the port has access controls, because an external proxy that connected
-            # to the tasks directly would bypass those controls. A slot's port has a task in any state.
-            is_hidden = bool(list_access_controls(route.ingress) or route.ingress.slot or route.ingress.task_socket)
-            backends = [
-                backend for backend in route.backends if not (backend.draining or backend.is_canary or is_hidden)
-            ]
-            backends = [each for each in backends if not is_namespace_address(each.via, each.node_id)]  # Behind NAT.
+            # to the tasks directly would bypass those controls.
+            backends = [] if list_access_controls(route.ingress) else list_discoverable_backends(route)
             self._services.setdefault(service, {}).update((backend.task_id.lower(), backend) for backend in backends)
             for port in {str(route.published_port), route.port_name.lower()} - {""}:
                 self._ports[f"_{port}", f"_{route.protocol.value}", service] = backends

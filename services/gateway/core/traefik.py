@@ -18,8 +18,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from swarmbus.gateway.core.dns import list_discoverable_backends
 from swarmbus.kit.messages.routes import Backend, Route
-from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
 from swarmbus.kit.model.states import Protocol
 
 LABELS = "traefik.http."
@@ -252,20 +252,6 @@ def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
     ]
     settings = {key: value for key, value in tree.items() if key != "server"}
     return {**settings, "servers": servers}  # type: ignore[dict-item]
-
-
-def list_discoverable_backends(route: Route) -> Sequence[Backend]:
-    """Return the tasks for external clients. Canary tasks are omitted, because those clients would ignore the share.
-
-    A task that listens on a Unix socket is omitted too, because any local user could bind its TCP port. So is a
-    task behind NAT, whose address is private.
-    """
-    backends = () if route.ingress.slot or route.ingress.task_socket else route.backends
-    return [
-        each
-        for each in backends
-        if not (each.draining or each.is_canary or is_namespace_address(each.via, each.node_id))
-    ]
 
 
 def format_backend_address(backend: Backend) -> str:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
 from swarmbus.dispatcher.core.tasks.lifecycle import stop_task
-from swarmbus.gateway.core.traefik import list_discoverable_backends
+from swarmbus.gateway.core.dns import list_discoverable_backends
 from swarmbus.kit.messages.overlay import OverlayTable
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model import parsing
