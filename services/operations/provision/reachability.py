@@ -24,6 +24,7 @@ from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Protocol
+from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.operations.provision import remote_install, remote_probe
 from swarmbus.operations.provision.blocked_paths import (
@@ -194,14 +195,14 @@ def _probe_both_directions(new: NewNode, peers: Sequence[Node]) -> _Findings:
             outbound = list(_probe_peers(new, host, peers[:PEERS_MAX]))
             probed = [(node, result) for (node, _), result in zip(sources, results, strict=True) if result is not None]
     inbound = [
-        BlockedPath(_get_name(node), own, port, error)
+        BlockedPath(format_node_name(node), own, port, error)
         for node, result in probed
         for port, error in zip(targets, result.errors, strict=True)
         if error and (port.purpose is not Purpose.RAFT or node.manager_status is not None)
     ]
     unprobed = [port for port in ports if not probed or (port not in targets and port.protocol is Protocol.UDP)]
     inbound += [BlockedPath("other nodes", own, port, FIREWALL_RULE) for port in unprobed if own.is_closed(ports[port])]
-    return _Findings(own, inbound, outbound, {_get_name(node): result.has_address for node, result in probed})
+    return _Findings(own, inbound, outbound, {format_node_name(node): result.has_address for node, result in probed})
 
 
 def _find_source_hosts(peers: Sequence[Node]) -> list[tuple[Node, RemoteHost | None]]:
@@ -254,7 +255,7 @@ def _is_cut_off_from_leader(found: _Findings, peers: Sequence[Node]) -> bool:
     leader = next(filter(_is_leader, peers), None)
     if leader is None:
         return False
-    name = _get_name(leader)
+    name = format_node_name(leader)
     paths = [each for each in found.inbound if each.source == name and found.sources.get(name)]
     paths += [each for each in found.outbound if each.target == _to_endpoint(leader)]
     return any(each.port.purpose is Purpose.RAFT for each in paths)
@@ -295,15 +296,11 @@ def _list_peer_ports(new: NewNode, node: Node) -> list[NodePort]:
 
 
 def _to_endpoint(node: Node) -> Endpoint:
-    return Endpoint(_get_name(node), node.status.addr, HOST_FIREWALL.read(node))
+    return Endpoint(format_node_name(node), node.status.addr, HOST_FIREWALL.read(node))
 
 
 def _to_key(port: NodePort) -> tuple[int, str]:
     return port.number, port.protocol.name.lower()
-
-
-def _get_name(node: Node) -> str:
-    return node.name or node.id
 
 
 def _is_leader(node: Node) -> bool:

@@ -17,6 +17,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES
@@ -42,7 +43,6 @@ from swarmbus.operations.upgrade.plan import (
     TargetRelease,
     find_restart_blocker,
     find_upgrade_blocker,
-    get_node_name,
     has_rejoined,
     upgrade_sort_key,
 )
@@ -81,7 +81,7 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
     """Upgrade the nodes one at a time, and wait for each to rejoin. Stops with a SwarmError at the first failure."""
     selected = {node.id for node in fleet.nodes}
     has_all = all(node.id in selected or node.status.archived for node in await context.client.nodes.list())
-    command = host_command("swarmctl node upgrade", *(() if has_all else map(get_node_name, fleet.nodes)))
+    command = host_command("swarmctl node upgrade", *(() if has_all else map(format_node_name, fleet.nodes)))
     remedy = suggest("run ", command, " again, on the same host and with the same flags")
     subjects = ("cluster:nodes", "selected:nodes") if has_all else ("selected:nodes",)
     scope = OperationScope(title="upgrade of the nodes", subjects=subjects, remedy=remedy)
@@ -110,10 +110,10 @@ async def _upgrade_in_order(context: Context, fleet: NodeUpgrader, progress: Pro
             raise FailedPrecondition(why)
         key = await context.client.clusters.unlock_key() if node.role is Role.MANAGER else ""
         running = await lease_services.count_running_slots(context)
-        await progress.start_step(f"upgrading {get_node_name(node)}")
+        await progress.start_step(f"upgrading {format_node_name(node)}")
         await asyncio.to_thread(fleet.upgrade_node, node, key)
         timeout_message = (
-            f"{get_node_name(node)} is running the new version but has not rejoined the cluster: check its log"
+            f"{format_node_name(node)} is running the new version but has not rejoined the cluster: check its log"
         )
         await wait_for_node(context, node.id, has_rejoined, REJOIN_TIMEOUT_S, timeout_message)
         await lease_services.wait_for_members(context, node, running)
@@ -192,7 +192,7 @@ class NodeUpgrader:
         self._remember_logins()
         found = [(node, self._hosts[node.id][1]) for node in nodes if node.id in self._hosts]
         problems += [
-            f"{get_node_name(node)}: {why}"
+            f"{format_node_name(node)}: {why}"
             for node, running in found
             if (why := find_upgrade_blocker(running, self._release))
         ]
@@ -236,13 +236,13 @@ class NodeUpgrader:
     def describe_plan(self, node: Node) -> str:
         host, running = self._hosts[node.id]
         if self.is_node_upgraded(node):
-            return f"{get_node_name(node)} already runs this version"
+            return f"{format_node_name(node)} already runs this version"
         action = (
             "restart it"
             if self._is_release_installed(running)
             else f"install the version in {running.home}, restart the node"
         )
-        return f"{get_node_name(node)} on {host}: {action}"
+        return f"{format_node_name(node)} on {host}: {action}"
 
     def upgrade_node(self, node: Node, unlock_key: str) -> None:
         """Upgrade a node and wait until it is ready. Raises FailedPrecondition if the upgrade was rolled back.
@@ -255,7 +255,7 @@ class NodeUpgrader:
         # Don't reuse the earlier discovery result, because that PID may belong to another process by now.
         if node.id not in found:
             raise FailedPrecondition(
-                f"{get_node_name(node)} has stopped on {host}: start it, and run this command again"
+                f"{format_node_name(node)} has stopped on {host}: start it, and run this command again"
             )
         running, archive = found[node.id], b""
         if self.needs_recovery(node):
@@ -263,16 +263,16 @@ class NodeUpgrader:
             # with doesn't work.
             running = structs.replace(running, runs="")
         if not self._is_release_installed(running):
-            self._report(f"{get_node_name(node)}: installing swarmbus in {running.home}, and restarting")
+            self._report(f"{format_node_name(node)}: installing swarmbus in {running.home}, and restarting")
             archive = (
                 _read_package(self._package) if running.kind == "deb" else build_archive(running.held, running.system)
             )
         else:
-            self._report(f"{get_node_name(node)}: restarting")
+            self._report(f"{format_node_name(node)}: restarting")
         request = {"node": structs.asdict(running), "brings": bool(archive), "release": self._release.digest}
         result = host.run_step("upgrade", dict[str, str], archive, **request, unlock_key=unlock_key)
         if result["warning"]:
-            self._report(f"warning: {get_node_name(node)}: {result['warning']}")
+            self._report(f"warning: {format_node_name(node)}: {result['warning']}")
         report_sandbox(result["profile"], result["problem"], self._report)
         if running.owner[0] == 0:  # A rootless node runs no builds.
             install_build_tools(host, self._report)
@@ -289,7 +289,7 @@ class NodeUpgrader:
         for node in nodes:
             if (running := found.get(node.id)) and not is_authentic_node_process(running, node, self.unlock_key):
                 raise FailedPrecondition(
-                    f"{host}: process {running.pid} of user {running.owner[0]} claims to be {get_node_name(node)} but"
+                    f"{host}: process {running.pid} of user {running.owner[0]} claims to be {format_node_name(node)} but"
                     " doesn't have that node's private key: stop the process, and run this command again"
                 )
         return found
@@ -308,7 +308,7 @@ class NodeUpgrader:
                 self._hosts[node.id] = candidate, found[node.id]
                 return ""
             errors.append(f"the node is not running on {target}, or it runs in a container")
-        return f"{get_node_name(node)}: {', '.join(errors) or 'has no address or host name that ssh can use'}"
+        return f"{format_node_name(node)}: {', '.join(errors) or 'has no address or host name that ssh can use'}"
 
 
 def _read_package(path: str) -> bytes:

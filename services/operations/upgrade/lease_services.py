@@ -12,11 +12,11 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
+from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN, RECOVERY_S
 from swarmbus.operations.context import Context
 from swarmbus.operations.task_replacements import START_TIMEOUT_S, explain_failed_start, is_serving
-from swarmbus.operations.upgrade.plan import get_node_name
 
 CHECK_INTERVAL_S: Final = 0.5
 
@@ -59,7 +59,7 @@ async def wait_for_members(context: Context, node: Node, before: Mapping[Service
                 deadline = started_at + RECOVERY_S
         if context.clock.monotonic() >= deadline:
             error = DeadlineExceeded(
-                f"{get_node_name(node)} was upgraded, but not all tasks of {', '.join(names) or 'its services'} run again"
+                f"{format_node_name(node)} was upgraded, but not all tasks of {', '.join(names) or 'its services'} run again"
             )
             for name in names:
                 await explain_failed_start(context, error, name)

@@ -9,7 +9,7 @@ from msgspec import Struct
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Reachability, Role
-from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.status.node_status_messages import format_node_name, format_node_state
 from swarmbus.operations.provision.install_archive import TargetPlatform, find_unsupported_reason
 
 
@@ -71,11 +71,13 @@ def has_rejoined(node: Node) -> bool:
 def find_restart_blocker(node: Node, others: Iterable[Node]) -> str:
     """Return the reason that a node must not be restarted now, or an empty string if it can be."""
     if not has_rejoined(node):
-        return f"{get_node_name(node)} is {format_node_state(node).lower()}: recover it first, or specify the nodes to upgrade"
+        return f"{format_node_name(node)} is {format_node_state(node).lower()}: recover it first, or specify the nodes to upgrade"
     if node.role is Role.MANAGER:
-        unavailable = [get_node_name(each) for each in others if each.role is Role.MANAGER and not has_rejoined(each)]
+        unavailable = [
+            format_node_name(each) for each in others if each.role is Role.MANAGER and not has_rejoined(each)
+        ]
         if unavailable:
-            return f"{', '.join(unavailable)} cannot vote, so {get_node_name(node)} must keep running"
+            return f"{', '.join(unavailable)} cannot vote, so {format_node_name(node)} must keep running"
     return ""
 
 
@@ -106,7 +108,3 @@ def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
     return (
         why := find_unsupported_reason(node.system)
     ) and f"{why}. Alternatively, install the new version on the host, and run this command again"
-
-
-def get_node_name(node: Node) -> str:
-    return node.name or node.id

@@ -22,7 +22,7 @@ from swarmbus.kit.model.networking.sites import find_relay, get_site, supports_s
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.states import NodeState, Protocol, Role
 from swarmbus.kit.model.status.health_summary import WARN
-from swarmbus.kit.model.status.node_status_messages import expected_by
+from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_name
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL, TUNNEL, has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
@@ -38,7 +38,7 @@ _Fault = tuple[Issue, Sequence[Node]]
 def find_site_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     faults = context.compute_once(_index_faults).get(node.id, {}).values()
     for each in sorted(faults, key=lambda each: each.object_id != node.id)[:ISSUES_PER_NODE_MAX]:
-        effect = replace(each, id=f"{node.id}:site-{each.id}", name=_get_name(node), caused_by=each.key)
+        effect = replace(each, id=f"{node.id}:site-{each.id}", name=format_node_name(node), caused_by=each.key)
         yield each if each.object_id == node.id else effect
 
 
@@ -65,7 +65,7 @@ def _find_faults(context: IssueContext) -> Iterator[_Fault]:
     nodes = sorted(context.state.nodes.values(), key=lambda each: each.id)
     ready = [each for each in nodes if each.status.state is NodeState.READY and not expected_by(each)]
     workers = [each for each in ready if get_site(each) and supports_sites(each)]
-    behind = f"{format_name_list(map(_get_name, workers))} behind NAT"
+    behind = f"{format_name_list(map(format_node_name, workers))} behind NAT"
     has_relay = any(each.role is Role.MANAGER and supports_sites(each) for each in nodes)
     usable: dict[NodeId, Node] = {}
     for node in ready:
@@ -101,9 +101,12 @@ def _find_silent_peers(context: IssueContext, nodes: Mapping[NodeId, Node]) -> I
     silent = {key: set(TUNNEL.read(node).unreachable) for key, node in nodes.items() if get_site(node)}
     relay, public = find_relay(nodes.values()), nodes.keys() - silent.keys()
     for worker in (nodes[key] for key in silent):
-        name, peers = _get_name(worker), (node for key, node in nodes.items() if key in silent[worker.id] - {worker.id})
+        name, peers = (
+            format_node_name(worker),
+            (node for key, node in nodes.items() if key in silent[worker.id] - {worker.id}),
+        )
         for peer in (each for each in peers if context.now - each.status.since > START_S):
-            other, port = _get_name(peer), TUNNEL.read(peer).port
+            other, port = format_node_name(peer), TUNNEL.read(peer).port
             text = f"is behind NAT and gets no response through the tunnel from {other} on port {port}/udp"
             inbound = f"allow inbound {port}/udp in each firewall in front of {other}"
             block = find_firewall_block(
@@ -135,14 +138,10 @@ def _find_silent_peers(context: IssueContext, nodes: Mapping[NodeId, Node]) -> I
 
 
 def _build_issue(node: Node, fault: str, predicate: str, remedy: Remedy) -> Issue:
-    name, fields = _get_name(node), suggest(remedy, _VPN).fields
+    name, fields = format_node_name(node), suggest(remedy, _VPN).fields
     text = f"node {name} {predicate}"
     return Issue(kind="node", id=f"{node.id}:site-{fault}", name=name, severity=WARN, text=text, **fields)
 
 
 def _suggest_doctor(node: Node) -> Remedy:
-    return suggest("run ", host_command("supervisor doctor"), f" on {_get_name(node)}")
-
-
-def _get_name(node: Node) -> str:
-    return node.name or node.id
+    return suggest("run ", host_command("supervisor doctor"), f" on {format_node_name(node)}")

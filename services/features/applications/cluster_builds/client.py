@@ -29,6 +29,7 @@ from swarmbus.features.applications.cluster_builds.source_archive import pack_so
 from swarmbus.kit.errors import Details, FailedPrecondition, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.syntax.value_parsing import format_transfer_size
 from swarmbus.operations.context import Context
 
 _Reply = TypeVar("_Reply", BuildResult, ProbeOutput)
@@ -97,7 +98,7 @@ async def start_job(
         size = source.tell()
         source.seek(0)
         async with open_build(context, needs) as build, aclosing(RunningJob(build, report)) as running:
-            amount = f"{size / 1e6:.0f} MB" if size >= 1e6 else f"{max(1, round(size / 1e3))} kB"
+            amount = format_transfer_size(size)
             report(f"sending {amount} of source to {build.node_name} (memory limit: {build.memory_bytes >> 20} MiB)")
             job = replace(job, source_bytes=size, memory_bytes=build.memory_bytes, secrets=needs.secrets)
             await running.send(encode_line(job))

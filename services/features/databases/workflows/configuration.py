@@ -20,10 +20,10 @@ from swarmbus.features.databases.records import Configuration, Database
 from swarmbus.features.databases.task_contract import PROGRAM, UNRECOVERABLE_EXIT_CODE, ConfigurationChange, Program
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.context import Context
+from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stored.kinds import Journal
 
 
@@ -94,7 +94,7 @@ async def reconfigure(
     is_missed = any(each.id not in reached and each.spec_version <= before.spec_version for each in tasks)
     if is_missed and is_same_work(before.spec, after.spec):
         context.output.print_to_stderr(f"warning: restarting {new.name}, because one of its servers missed the change")
-        await client.services.update(new.name, _with_restart)
+        await client.services.update(new.name, with_forced_update)
 
 
 async def restore_configuration(context: Context, stored: Database, journal: Journal[Any]) -> None:
@@ -115,10 +115,6 @@ async def check_configuration(context: Context, name: str) -> None:
             return
         await send_configuration(context, database)
         sent = wanted
-
-
-def _with_restart(spec: ServiceSpec) -> ServiceSpec:
-    return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
 
 async def _list_active_tasks(client: Client, name: str) -> list[Task]:

@@ -83,6 +83,11 @@ def format_size(count: int) -> str:
     return f"{amount:.4g}TiB"
 
 
+def format_transfer_size(count: int) -> str:
+    """Format a byte count in whole decimal units, such as ``15 MB``. The minimum is ``1 kB``."""
+    return f"{count / 1e6:.0f} MB" if count >= 1e6 else f"{max(1, round(count / 1e3))} kB"
+
+
 def parse_signed_int(text: str, path: str) -> int:
     """Parse an integer that can be negative."""
     return parse_int(text, path, least=-(2**31))

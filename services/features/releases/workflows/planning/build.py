@@ -28,6 +28,7 @@ from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax import image_names
+from swarmbus.kit.model.syntax.value_parsing import format_transfer_size
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
@@ -358,8 +359,7 @@ def describe_upload(sizes: Mapping[str, int], held: Container[str] | None) -> st
     new = [size for digest, size in sizes.items() if held is not None and digest not in held]
     if not new:
         return "nothing to upload"
-    size = sum(new)
-    amount = f"{size / 1e6:.0f} MB" if size >= 1e6 else f"{max(1, round(size / 1e3))} kB"
+    amount = format_transfer_size(sum(new))
     if len(new) < len(sizes):
         return f"uploading {amount}: {len(new)} of {format_count(len(sizes), 'layer')} {'is' if len(new) == 1 else 'are'} new"
     return f"uploading {amount}: {format_count(len(new), 'new layer')}"
