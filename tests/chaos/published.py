@@ -46,10 +46,9 @@ _COMMANDS = (
 class PortLoad:
     """Generates changes and client traffic for the short-lived services."""
 
-    def __init__(self, nodes: list[SwarmNode], seed: int) -> None:
+    def __init__(self, seed: int) -> None:
         self.done: Counter[str] = Counter()
         self._rng = random.Random(seed)
-        self._nodes = nodes
         self._ports = [free_port() for _ in range(SERVICES)]
 
     def round(self, client: BlockingClient) -> None:
@@ -114,7 +113,7 @@ def run(directory: Path, minutes: float, pause_s: float, seed: int) -> int:
             node.remote_api = free_remote_api(address)
             nodes.append(node.start())
         steady = {"plain": free_port(), "pages": free_port()}
-        load = PortLoad(nodes, seed)
+        load = PortLoad(seed)
         with nodes[0].client() as client, contextlib.ExitStack() as stack:
             for name, port in steady.items():
                 form = f"published={port},target=80" + (",http=true" if name == "pages" else "")

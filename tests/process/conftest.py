@@ -1,11 +1,15 @@
-"""Provides a browser that is started once per test file."""
+"""Provides a cluster for each test, and a browser that is started once per test file."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+
+from tests.support.nodes.swarm import Swarm
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -25,3 +29,12 @@ def browser(started_browser: Browser) -> Iterator[Browser]:
     yield started_browser
     for context in started_browser.contexts:
         context.close()
+
+
+@pytest.fixture
+def swarm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Swarm]:
+    failed = request.session.testsfailed
+    with Swarm(tmp_path) as swarm:
+        yield swarm
+        if request.session.testsfailed > failed:
+            sys.stderr.write("\n".join(node.log_tail() for node in swarm.nodes.values()) + "\n")

@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.bus.identity import look_at_identity
-from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import SystemClock
-from tests.support.nodes.swarm import Swarm, SwarmNode
+from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
@@ -36,14 +35,6 @@ def expires_at(node: SwarmNode) -> float:
     return look_at_identity(node.state_dir / "certificates").not_after
 
 
-def ready(node: SwarmNode) -> set[str]:
-    try:
-        with node.client() as client:
-            return {n.description.hostname for n in client.nodes.list() if n.status.state is NodeState.READY}
-    except SwarmError:
-        return set()
-
-
 def log_lines(node: SwarmNode, *texts: str) -> list[str]:
     return [line for line in node.lines if all(text in line for text in texts)]
 
@@ -51,7 +42,7 @@ def log_lines(node: SwarmNode, *texts: str) -> list[str]:
 def test_certificate_renewal_keeps_sessions_and_raft_connections(swarm: Swarm) -> None:
     first = swarm.start("n1")
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3")]
-    wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "all nodes are ready")
+    wait_until(lambda: list_ready_hostnames(first) == {"n1", "n2", "n3"}, "all nodes are ready")
     before = [len(log_lines(node, "agent registered a session")) for node in nodes]
     initial_expiries = [expires_at(node) for node in nodes]
     wait_until(
@@ -60,7 +51,7 @@ def test_certificate_renewal_keeps_sessions_and_raft_connections(swarm: Swarm) -
         60,
     )
     assert all(expires_at(node) > CLOCK.wall() for node in nodes)
-    assert ready(first) == {"n1", "n2", "n3"}
+    assert list_ready_hostnames(first) == {"n1", "n2", "n3"}
     assert [len(log_lines(node, "agent registered a session")) for node in nodes] == before
     assert not [line for node in nodes for line in log_lines(node, "lost connection to raft peer")]
     assert first.swarmctl("node", "ls").count("Reachable") == 1
@@ -82,7 +73,7 @@ def test_nodes_rejoin_automatically_after_certificates_expire_offline(swarm: Swa
     wait_until(lambda: all(expires_at(node) > CLOCK.wall() for node in nodes), "every certificate was reissued")
     for node in nodes:
         node.wait_log("agent registered a session")
-    wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "all nodes are ready again")
+    wait_until(lambda: list_ready_hostnames(first) == {"n1", "n2", "n3"}, "all nodes are ready again")
 
 
 def test_force_new_cluster_keeps_services_when_all_certificates_expired(swarm: Swarm) -> None:
@@ -98,7 +89,7 @@ def test_force_new_cluster_keeps_services_when_all_certificates_expired(swarm: S
     second.start("--force-new-cluster", wait=False)
     second.wait_ready(40)
     wait_until(lambda: expires_at(second) > CLOCK.wall(), "the manager has renewed its own certificate")
-    wait_until(lambda: ready(second) == {"n2"}, "the surviving manager is the only ready node", 30)
+    wait_until(lambda: list_ready_hostnames(second) == {"n2"}, "the surviving manager is the only ready node", 30)
 
     def runs_on_survivor() -> bool:
         with second.client() as client:

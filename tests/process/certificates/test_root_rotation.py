@@ -5,8 +5,6 @@ The tests cover generated and user-supplied roots, aborting and restarting a rot
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,22 +14,12 @@ from swarmbus.kit.bus.identity import load_identity, look_at_identity
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import RootCa
 from swarmbus.kit.model.security.tokens import compute_root_ca_digest, parse_token
-from swarmbus.kit.model.states import NodeState
 from tests.support.fakes.pki import Authority
-from tests.support.nodes.swarm import Swarm, SwarmNode
+from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 ROTATION_TIMEOUT_S = 60.0
-
-
-@pytest.fixture
-def swarm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Swarm]:
-    failed = request.session.testsfailed
-    with Swarm(tmp_path) as swarm:
-        yield swarm
-        if request.session.testsfailed > failed:
-            sys.stderr.write("\n".join(node.log_tail() for node in swarm.nodes.values()) + "\n")
 
 
 def root_of(node: SwarmNode) -> RootCa:
@@ -45,14 +33,6 @@ def is_rotated(node: SwarmNode, old: bytes) -> bool:
     except SwarmError:
         return False
     return root.rotation is None and root.ca_cert != old
-
-
-def ready(node: SwarmNode) -> set[str]:
-    try:
-        with node.client() as client:
-            return {n.description.hostname for n in client.nodes.list() if n.status.state is NodeState.READY}
-    except SwarmError:
-        return set()
 
 
 def roots_on_disk(node: SwarmNode) -> bytes:
@@ -93,7 +73,7 @@ def test_root_ca_rotation_keeps_agent_sessions_with_generated_or_supplied_root(s
     first = swarm.start("n1")
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3")]
     names = {node.name for node in nodes}
-    wait_until(lambda: ready(first) == names, "all nodes are ready")
+    wait_until(lambda: list_ready_hostnames(first) == names, "all nodes are ready")
     wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "two managers vote")
     before, tokens = sessions(nodes), root_of(first).join_tokens
     losses = lost_connection_lines(nodes)
@@ -108,16 +88,16 @@ def test_root_ca_rotation_keeps_agent_sessions_with_generated_or_supplied_root(s
         assert fresh.digest == compute_root_ca_digest(fresh.ca_cert) == parse_token(fresh.join_tokens.worker).digest
         assert fresh.join_tokens.worker != tokens.worker
     assert root_of(first).ca_cert == own.pem
-    assert ready(first) == names
+    assert list_ready_hostnames(first) == names
     assert sessions(nodes) == before
     assert lost_connection_lines(nodes) == losses
     late = swarm.join("n4", via=first)
-    wait_until(lambda: "n4" in ready(first), "a node joins under the new root")
+    wait_until(lambda: "n4" in list_ready_hostnames(first), "a node joins under the new root")
     for node in (*nodes, late):
         node.stop()
     for node in (*nodes, late):
         node.start(wait=False)
-    wait_until(lambda: ready(first) == {*names, "n4"}, "all nodes are ready after a full restart", 40)
+    wait_until(lambda: list_ready_hostnames(first) == {*names, "n4"}, "all nodes are ready after a full restart", 40)
 
 
 def test_root_ca_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(swarm: Swarm) -> None:
@@ -125,7 +105,7 @@ def test_root_ca_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3"), swarm.join("n4")]
     _, second, third, offline = nodes
     names = {node.name for node in nodes}
-    wait_until(lambda: ready(first) == names, "all nodes are ready")
+    wait_until(lambda: list_ready_hostnames(first) == names, "all nodes are ready")
     offline.stop()
     old = root_of(first).ca_cert
     leaf = look_at_identity(third.state_dir / "certificates").issuer
@@ -159,13 +139,13 @@ def test_root_ca_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(
     wait_until(lambda: is_rotated(other, old), "the rotation completes after the last node returns", ROTATION_TIMEOUT_S)
     root = root_of(other).ca_cert
     wait_until(lambda: all_trust(nodes, root), "every node trusts the new root", 20)
-    wait_until(lambda: ready(other) == names, "every node has registered with the new leader")
+    wait_until(lambda: list_ready_hostnames(other) == names, "every node has registered with the new leader")
 
 
 def test_node_offline_during_rotation_adopts_new_root_on_return(swarm: Swarm) -> None:
     first = swarm.start("n1")
     offline = swarm.join("n2")
-    wait_until(lambda: ready(first) == {"n1", "n2"}, "both nodes are ready")
+    wait_until(lambda: list_ready_hostnames(first) == {"n1", "n2"}, "both nodes are ready")
     old_roots = roots_on_disk(offline)
     first.swarmctl("cluster", "rotate-ca")
     old = old_roots
@@ -175,5 +155,5 @@ def test_node_offline_during_rotation_adopts_new_root_on_return(swarm: Swarm) ->
     # Simulate a node that was disconnected between its confirmation and the end of the rotation.
     (offline.state_dir / "certificates" / "swarm-root-ca.crt").write_bytes(old_roots)
     offline.start()
-    wait_until(lambda: ready(first) == {"n1", "n2"}, "the node has rejoined")
+    wait_until(lambda: list_ready_hostnames(first) == {"n1", "n2"}, "the node has rejoined")
     wait_until(lambda: roots_on_disk(offline) == root_of(first).ca_cert, "the offline node trusts the new root")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,15 +24,6 @@ from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
 WRONG_KEY = format_unlock_key(bytes(range(32)))
-
-
-@pytest.fixture
-def swarm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Swarm]:
-    failed = request.session.testsfailed
-    with Swarm(tmp_path) as swarm:
-        yield swarm
-        if request.session.testsfailed > failed:
-            sys.stderr.write("\n".join(node.log_tail() for node in swarm.nodes.values()) + "\n")
 
 
 def unlock(node: SwarmNode, key: str) -> tuple[int, str]:

@@ -32,7 +32,6 @@ pytestmark = [pytest.mark.system, pytest.mark.process]
 
 PORT = 8080
 TASK_PORT = 9000
-TRANSPARENT = IngressConfig(transparent=True)
 CLIENT_SCRIPT = """
 import socket, sys
 kind = socket.SOCK_DGRAM if sys.argv[3] == "udp" else socket.SOCK_STREAM

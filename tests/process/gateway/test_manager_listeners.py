@@ -7,9 +7,7 @@ from the real root.
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -33,15 +31,6 @@ from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 DISCONNECT_TIMEOUT_S = 2.0
-
-
-@pytest.fixture
-def swarm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Swarm]:
-    failed = request.session.testsfailed
-    with Swarm(tmp_path) as swarm:
-        yield swarm
-        if request.session.testsfailed > failed:
-            sys.stderr.write("\n".join(node.log_tail() for node in swarm.nodes.values()) + "\n")
 
 
 def start_with(authority: Authority, swarm: Swarm, name: str) -> SwarmNode:

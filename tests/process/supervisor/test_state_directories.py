@@ -5,31 +5,18 @@ new address.
 from __future__ import annotations
 
 import shutil
-import sys
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from tests.support.hosts.ports import free_remote_api
-from tests.support.nodes.swarm import Swarm, SwarmNode
+from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
 TASK = ("service", "create", "--name", "sleeper", "--driver", "process", "--", "sleep", "100000")
-
-
-@pytest.fixture
-def swarm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Swarm]:
-    failed = request.session.testsfailed
-    with Swarm(tmp_path) as swarm:
-        yield swarm
-        if request.session.testsfailed > failed:
-            sys.stderr.write("\n".join(node.log_tail() for node in swarm.nodes.values()) + "\n")
 
 
 def files(node: SwarmNode) -> dict[str, bytes]:
@@ -51,14 +38,6 @@ def start_failure(node: SwarmNode, *options: str) -> tuple[int, str]:
     assert len(lines) == 1, node.log_tail()
     assert files(node) == before
     return code, lines[0]
-
-
-def ready(node: SwarmNode) -> set[str]:
-    try:
-        with node.client() as client:
-            return {n.description.hostname for n in client.nodes.list() if n.status.state is NodeState.READY}
-    except SwarmError:
-        return set()
 
 
 def test_node_with_partly_written_identity_files_recovers_or_fails_without_new_identity(swarm: Swarm) -> None:
@@ -124,7 +103,7 @@ def test_force_new_cluster_keeps_services_and_tasks(swarm: Swarm) -> None:
             tasks = client.tasks.list(Filters(service_ids=(service.id,)))
             return any(task.status.state is TaskState.RUNNING for task in tasks)
 
-    wait_until(lambda: ready(second) == {"n2"}, "the surviving manager is the only ready node", 30)
+    wait_until(lambda: list_ready_hostnames(second) == {"n2"}, "the surviving manager is the only ready node", 30)
     wait_until(is_running_locally, "the task runs on the node that is left", 40)
     second.stop()
     second.start()
@@ -141,7 +120,7 @@ def test_nodes_reconnect_after_address_change(swarm: Swarm) -> None:
         node.stop()
         node.remote_api = free_remote_api()
         node.start()
-        wait_until(lambda: ready(nodes[0]) == names, f"{node.name} is found at its new address", 40)
+        wait_until(lambda: list_ready_hostnames(nodes[0]) == names, f"{node.name} is found at its new address", 40)
     assert [node.status().node_id for node in nodes] == ids
     with nodes[0].client() as client:
         seen = {node.description.hostname: node.manager_status for node in client.nodes.list()}
@@ -162,8 +141,9 @@ def test_node_exits_with_error_when_state_directory_is_removed(swarm: Swarm, rol
     assert node.wait_exit() == ExitCode.STORE_DAMAGED
     assert "is gone: it was removed or unmounted while the node was running" in "".join(node.lines)
     wait_until(
-        lambda: (ready_nodes := ready(first)) and "n2" not in ready_nodes, "the other nodes no longer list n2 as ready"
+        lambda: (ready_nodes := list_ready_hostnames(first)) and "n2" not in ready_nodes,
+        "the other nodes no longer list n2 as ready",
     )
     node.state_dir.with_name("elsewhere").rename(node.state_dir)
     node.start()
-    wait_until(lambda: "n2" in ready(first), "n2 is ready again with its restored files")
+    wait_until(lambda: "n2" in list_ready_hostnames(first), "n2 is ready again with its restored files")

@@ -35,7 +35,6 @@ from tests.support.fakes.control_server import ControlServer
 from tests.support.fakes.written_files import DATABASE_DIRECTORY, DATABASE_NEXT_TO_CODE, UPLOADS, report_written
 
 STACK = 'services:\n  web: {image: "web:1", deploy: {labels: {swarmbus.program: here}}}\n'
-WITH_VOLUME = STACK.replace("deploy:", 'volumes: ["data:/data"], deploy:') + "volumes: {data: {}}\n"
 KEY, OPERATOR = "ab" * 32, "operator ci could have changed it"
 Capture = pytest.CaptureFixture[str]
 

@@ -43,6 +43,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import supervise
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.encrypted_key_file import is_encrypted
 from swarmbus.kit.runtime.host.system_commands import can_run_nft, find_command_path
@@ -316,6 +317,15 @@ class SwarmNode:
                 self._log_changed.notify_all()
         with self._log_changed:
             self._log_changed.notify_all()
+
+
+def list_ready_hostnames(node: SwarmNode) -> set[str]:
+    """Return the nodes that ``node`` reports as ready, or an empty set if it doesn't respond."""
+    try:
+        with node.client() as client:
+            return {n.description.hostname for n in client.nodes.list() if n.status.state is NodeState.READY}
+    except SwarmError:
+        return set()
 
 
 class Swarm:

@@ -55,7 +55,6 @@ from tests.support.fakes.pki import Authority
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 _replace = msgspec.structs.replace
-AT = 1.0
 
 
 def write(swarm: MemorySwarm, outcome: RequestResult) -> Secret | Config:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from itertools import product
 
-import msgspec
 import pytest
 
 from swarmbus.kit.model.objects import Task
@@ -14,7 +13,6 @@ from swarmbus.kit.model.specs import Global, Replicated, RestartPolicy, ServiceM
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateOrder, UpdateState
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
-_replace = msgspec.structs.replace
 REPLICAS = 4
 IDLE_S = 10.0
 """Twice the update's longest timer. After this long without a write, more leaders would only load the same state."""

@@ -13,8 +13,6 @@ from swarmbus.supervisor.core.plan import (
     list_stop_stages,
 )
 
-NONE_READY: frozenset[str] = frozenset()
-
 
 def can_start(child: str, *ready: str, has_identity: bool = True, bootstrapping: bool = False) -> bool:
     return can_start_process(child, has_identity=has_identity, bootstrapping=bootstrapping, ready=frozenset(ready))
