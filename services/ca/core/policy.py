@@ -113,7 +113,7 @@ def get_node_for_expired_renewal(
     if now > node.certificate.not_after + window_s and node.id != leader:
         raise PermissionDenied(
             f"the certificate of node {node.id} expired more than {window_s / 86400:g} days ago: remove the node "
-            "from the cluster and join it again with an empty state directory"
+            "from the cluster, rename its state directory, which contains its volumes, and join it again"
         )
     return node
 

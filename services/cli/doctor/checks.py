@@ -155,7 +155,8 @@ def _load_and_check_identity(settings: NodeSettings, clock: Clock) -> tuple[Iden
         return None, [error_finding("certificate", str(error), "pass the cluster's --unlock-key")]
     except (DataLoss, SwarmError) as error:
         remedy = suggest(
-            "restore the certificates directory from a backup, or remove the state directory and join again"
+            "restore the certificates directory from a backup, or rename the state directory, which contains the "
+            "volumes, and join again"
         )
         return None, [error_finding("certificate", str(error), remedy)]
     return identity, [check_certificate_validity(identity, clock.wall())]

@@ -197,7 +197,7 @@ async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> Diagnosti
             suggest(
                 "check that ",
                 swarmctl("node ls"),
-                " lists the node; if it was removed, join again with an empty state directory",
+                " lists the node; if it was removed, rename the state directory, which contains the volumes, and join again",
             ),
         )
     return (

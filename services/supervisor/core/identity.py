@@ -56,7 +56,9 @@ LEFT_CLUSTER = (
     "this host has left its cluster, so systemd doesn't create a new one: set the options to join a cluster, delete "
     "{marker} to create one, or run `swarmctl uninstall`"
 )
-MISSING_FILE_HINT = "start with an empty state directory, or restore the missing file"
+MISSING_FILE_HINT = (
+    "restore the missing file, or rename the state directory, which contains the volumes, and start again"
+)
 
 
 def choose_identity_source(found: ExistingStateFiles, *, token_digest: str, has_join_addr: bool) -> IdentityPlan:

@@ -15,7 +15,10 @@ RESTART_GRACE_S_MAX = 24 * 3600.0
 STOPPED = "node and its tasks were stopped"
 NOT_BACK = "did not reconnect within the restart grace period"
 TWO_MACHINES = format_reason(Reason(code=ReasonCode.DUPLICATE_IDENTITY))
-DUPLICATE_NODE_HINT = "stop one of them, empty its state directory, and join it as a new node; see docs/troubleshooting/disaster-recovery.md"
+DUPLICATE_NODE_HINT = (
+    "keep the host whose volumes are current; stop the other one, rename its state directory, and join it as a new "
+    "node; see docs/troubleshooting/disaster-recovery.md"
+)
 
 
 def format_restarting_message(expected_by: float) -> str:
