@@ -110,7 +110,8 @@ def build_and_back_up(user: Workstation, client: BlockingClient, bucket: str) ->
         user.swarmctl(f"db backup {REBUILT}_db")
         user.swarmctl(f"backup enable {bucket} --kit recovery.kit {' '.join(SECRETS)}")
         build.result()
-    items = json.loads(user.swarmctl("backup status --json"))["items"]
+    output = user.swarmctl("backup status --json")
+    items = json.loads(output[output.index("{") :])["items"]  # The context's name comes first.
     assert all(each["as_of"] and not each["problem"] for each in items)
     assert all(f"{name}_db" in str(items) for name in PORTS)
 
@@ -126,7 +127,8 @@ def expect_uninterrupted_service(client: BlockingClient, address: str) -> Iterat
         yield
         wait_until(lambda: f"1) {REBUILT}\n" in loads[REBUILT].responses, "the new version is served", SETTLE_S)
     for name, load in loads.items():
-        sys.stdout.write(f"{name}: {load.responses}, the slowest in {load.slowest_s:.1f} s\n")
+        sys.stdout.write(f"{name}: {load.responses}, the slowest in {load.slowest_s:.1f} s, {load.failures}\n")
+    for name, load in loads.items():
         assert load.failures == []
         assert set(load.responses) == {f"1. {name}\n", *([f"1) {name}\n"] if name == REBUILT else [])}
     after = list_running_tasks(client)

@@ -28,7 +28,7 @@ from tests.support.fakes.pki import CLUSTER, Authority
 from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.data_plane import is_zombie, wait_for_exit
 from tests.support.paths import ROOT
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 
 class GatewayHarness:
@@ -96,7 +96,7 @@ class GatewayHarness:
             "SWARMBUS_STATE_DIR": str(self.state_dir),
             "SWARMBUS_LISTEN_REMOTE_API": self.remote_addr,
             "SWARMBUS_CLAIM_WELL_KNOWN_SOCKET": "false",
-            "SWARMBUS_PLANE_ORPHAN_S": "20",
+            "SWARMBUS_PLANE_ORPHAN_S": str(scaled(20)),
             "SWARMBUS_PLANE_DRAIN_S": "1",
         }
 
