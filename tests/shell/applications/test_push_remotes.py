@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
 from swarmbus.features.applications.cli.push import PushOutput
 from swarmbus.features.applications.workflows import app_lookup
@@ -50,3 +51,12 @@ def test_suggested_commands_select_context_of_push(capsys: pytest.CaptureFixture
     text = "run `{0} env set shop A=1 && {0} logs`\n  hint: {0} stack rm shop\n  web: swarmctl static .\n"
     PushOutput("staging").print_to_stderr(text.format("swarmctl").rstrip())
     assert capsys.readouterr().err == text.format("swarmctl -s staging")
+
+
+@pytest.mark.usefixtures("server")
+def test_generated_stack_file_names_application_of_remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    git = Repository(tmp_path / "clone", tmp_path / "unused.sock", "shop")
+    git.commit({"Procfile": "web: swarmctl static .\n"})
+    monkeypatch.chdir(git.directory)
+    assert main(["deploy", "--print", "--output", "stack.yaml"]) == 0
+    assert 'name: "shop"' in Path("stack.yaml").read_text()

@@ -227,6 +227,8 @@ async def _print_without_cluster(context: Context, flags: argparse.Namespace) ->
 async def _print_stack_file(context: Context, flags: argparse.Namespace, *, is_offline: bool = False) -> None:
     name = flags.name or ""
     try:
+        if not (name or is_offline):
+            name = await choose_deploy_name(context, Path())
         found = await find_stack_file(context, Path(), name, is_offline=is_offline, build=flags.build or "auto")
     except Unavailable as error:
         context.output.print_to_stderr(f"warning: using 1 replica for each process: {error}")
