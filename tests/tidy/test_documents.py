@@ -15,7 +15,7 @@ from tests.tidy.reference_pages import WIDTH_MAX
 from tests.tidy.test_document_references import CHANGELOG, DOCUMENTS, relative_name
 
 ROOT = Path(__file__).parents[2]
-MANUAL_WORDS_MAX = 58_000
+MANUAL_WORDS_MAX = 54_000
 MIGRATION_WORDS_MAX = 1_000
 
 
