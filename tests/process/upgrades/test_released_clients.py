@@ -1,0 +1,94 @@
+"""The swarmctl and the Python client of every released version work with a current node.
+
+Scripts that were written for them also work with the current swarmctl, whose JSON has every earlier key.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.nodes.installed_nodes import RELEASED_COMMITS, export_previous_release, run_release
+from tests.support.nodes.swarm import Swarm, SwarmNode
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+
+STACK = """
+services:
+  web:
+    x-driver: process
+    command: [sh, -c, "echo started; exec sleep 100000"]
+    deploy: {update_config: {monitor: 0.1s}, rollback_config: {monitor: 0.1s}}
+"""
+CLIENT = """
+import sys
+from swarmbus import BlockingClient, NotFound
+
+with BlockingClient(sys.argv[1]) as client:
+    client.services.scale(sys.argv[2], 2)
+    client.services.wait(sys.argv[2])
+    print(sum(task.status.state.name == "RUNNING" for task in client.services.tasks(sys.argv[2])))
+    try:
+        client.services.get("missing")
+    except NotFound:
+        print("not found")
+"""
+QUERIES = (
+    "version",
+    "cluster inspect",
+    "node ls",
+    "stack ls",
+    "service ls",
+    "service inspect shop_web",
+    "service ps shop_web",
+    "why shop_web",
+)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[SwarmNode]:
+    with Swarm(tmp_path) as swarm:
+        yield swarm.start("n1")
+
+
+def list_keys(value: object, path: str = "") -> set[str]:
+    """Return the path of each key in a JSON value."""
+    if isinstance(value, dict):
+        return {path}.union(*(list_keys(each, f"{path}.{key}") for key, each in value.items()))
+    if isinstance(value, list):
+        return {path}.union(*(list_keys(each, f"{path}[]") for each in value))
+    return {path}
+
+
+@pytest.mark.parametrize("commit", RELEASED_COMMITS)
+def test_released_clients_manage_stack_on_current_node(tmp_path: Path, node: SwarmNode, commit: str) -> None:
+    (source := tmp_path / "release").mkdir()
+    if error := export_previous_release(source, commit, paths=("services", "swarmbus")):
+        pytest.skip(f"COMPATIBILITY IS UNTESTED: needs commit {commit}, so run `git fetch --unshallow`: {error}")
+    package = "swarmbus" if (source / "services/public.py").exists() else "services"
+    command = (sys.executable, "-P", "-m", f"{package}.cli.swarmctl", "-s", node.control_socket)
+
+    def swarmctl(line: str, code: int = 0) -> str:
+        return run_release(source, *command, *line.split(), code=code)
+
+    (tmp_path / "stack.yaml").write_text(STACK)
+    stable = "--stable 0.1s" if "--stable" in swarmctl("stack deploy --help") else ""
+    swarmctl(f"stack deploy {stable} -c {tmp_path}/stack.yaml shop")
+    wait_until(lambda: "started" in swarmctl("service logs shop_web"), "the task has logged a line")
+    swarmctl("service update --env-add COLOR=blue shop_web")
+    assert swarmctl("exec shop_web printenv COLOR") == "blue\n"
+    swarmctl("service rollback shop_web")
+    assert "COLOR=blue" not in swarmctl("exec shop_web printenv")
+    assert run_release(source, sys.executable, "-P", "-c", CLIENT, node.control_socket, "shop_web") == "2\nnot found\n"
+    for query in QUERIES:
+        line = f"{query} --json"
+        assert list_keys(json.loads(swarmctl(line))) - list_keys(json.loads(node.swarmctl(*line.split()))) == set(), (
+            line
+        )
+    swarmctl("stack rm shop")
+    assert "shop_web" in swarmctl("service inspect shop_web", code=3)
