@@ -15,10 +15,21 @@ import pytest
 
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
+from swarmbus.features.alerts.records import AlertFormat, decode_alert
+from swarmbus.features.applications.git.follow.records import list_follows
+from swarmbus.features.databases.core.archive_manifest import decode_manifest
+from swarmbus.features.databases.core.definitions import read_database
+from swarmbus.features.recovery.core.settings import find_settings, read_master_key
+from swarmbus.features.recovery.kit_file import read_kit
+from swarmbus.features.releases.build_records import BuildRecord
+from swarmbus.features.releases.objects import BUILD_KIND
 from swarmbus.features.releases.records import decode_releases
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.model.security.sign_ins import decode_sign_ins
 from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth
+from swarmbus.kit.model.stored_operations import OperationState, decode_operations
+from swarmbus.kit.model.workloads.app_variables import RecordEntries
+from swarmbus.kit.model.workloads.setting_entries import parse_settings
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import decrypt_backup
@@ -39,6 +50,7 @@ CONTENTS = {
     "c3de6fb2": ({Service: 1}, "127.0.0.1:18004", 0),
     "0.4.0": ({Service: 2, Secret: 2, Config: 1}, "127.0.0.1:28940", 0),
     "34a673b1": ({Service: 14, Secret: 6, Config: 2, Network: 3}, "127.0.0.1:18400", 0),
+    "0.5.0": ({Service: 7, Secret: 9, Config: 1, Network: 2}, "10.77.0.1:4242", 0),
 }
 """The objects, the manager's address, and the number of native tasks in each sample."""
 
@@ -87,3 +99,28 @@ def test_released_state_has_readable_releases_sign_ins_and_registry_login(
     (login,) = filter(get_login_scope, store.secrets.values())
     assert get_login_scope(login) == (registry, "")
     assert decode_auth(get_secret_auth(login))["username"] == username
+
+
+def test_released_state_has_readable_application_database_and_recovery_records(tmp_path: Path) -> None:
+    sample = ROOT / "tests/samples/0.5.0"
+    inspection = RaftFileInspector(directory := extract_state_directory(sample, tmp_path))
+    store = inspection.replay_log(inspection.log.entries.last_index).state
+    resources = list(store.resources.values())
+
+    assert [record.release.number for record in decode_releases(resources)] == [1, 2, 3, 4, 5]
+    assert [each.app for each in list_follows(store)] == ["shop"]
+    (build,) = (each.spec.payload for each in resources if each.spec.kind == BUILD_KIND)
+    assert "built the shop" in msgspec.msgpack.decode(build, type=BuildRecord).unpack_log()
+    (variables,) = (msgspec.json.decode(each.spec.data, type=RecordEntries).values for each in store.configs.values())
+    site = parse_settings(variables)
+    assert (variables["COLOR"], site.domains, site.maintenance) == ("blue", ("shop.example.org",), True)
+
+    (database,) = filter(None, map(read_database, store.services.values()))
+    assert (database.roles.keys(), database.settings) == ({"analyst"}, {"work_mem": "8MB"})
+    (manifest,) = directory.glob("worker/volumes/*/archive.json")
+    assert decode_manifest(manifest.read_bytes()).backups
+    assert [each.operation.state for each in decode_operations(resources)] == [OperationState.SUCCEEDED] * 2
+
+    assert (settings := find_settings(store))
+    assert read_kit(sample / "recovery.kit").master_key == read_master_key(store, settings)
+    assert [alert.format for each in resources if (alert := decode_alert(each.spec))] == [AlertFormat.HEARTBEAT]
