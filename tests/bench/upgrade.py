@@ -1,10 +1,10 @@
 """Measures the effect on clients while `swarmctl node upgrade` upgrades five nodes from the previous version.
 
-    python -m tests.bench.upgrade [managers workers]
+    python -m tests.bench.upgrade [workers]
 
-Requires root, PostgreSQL, and the Git history. The previous version deploys a website, and PostgreSQL on a pinned
-volume. Each node receives HTTP requests and numbered rows, on both new and persistent connections. No request or
-connection may fail, no acknowledged row may be lost, and no task may be replaced.
+Requires root, `make test-deps`, and the Git history. The previous version deploys an application from source, with a
+highly available database. Each node receives HTTP requests, which commit two rows each. The load continues through an
+update of the database, a deployment, a rollback, and a change by the previous swarmctl. Commands are logged to stderr.
 """
 
 from __future__ import annotations
@@ -13,34 +13,30 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.clients.http_load import PAUSE_S
-from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release, mark_as_older
-from tests.support.nodes.loaded_upgrade import CAN_RUN, REQUIREMENTS, upgrade_under_load
+from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT
+from tests.support.nodes.loaded_upgrade import MANAGERS, prepare_previous_version, upgrade_under_load
+
+PAUSE_S = 0.2
+"""Each request makes PostgreSQL fork, so more load would leave a small host no CPU time for the upgrade."""
 
 
-def main(managers: int = 3, workers: int = 2) -> int:
-    """Print the results, and return the number of failures, lost rows, and replaced tasks."""
-    if not CAN_RUN:
-        sys.exit(REQUIREMENTS)
+def main(workers: int = 2) -> int:
+    """Print the results, and return the number of requests that failed or lost a row."""
     with tempfile.TemporaryDirectory(prefix="sb-") as directory:
-        previous = Path(directory)
-        if error := export_previous_release(previous, PREVIOUS_COMMIT):
-            sys.exit(f"needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
-        mark_as_older(previous / "swarmbus")  # Right after a release, the checkout has the same code.
-        result = upgrade_under_load(previous, managers=managers, workers=workers, pause_s=PAUSE_S)
-    requests, rows = result.requests, result.rows
-    errors = requests.response_count - requests.responses["v1"]
-    print(f"{managers + workers} nodes upgraded from {PREVIOUS_COMMIT} in {result.duration_s:.0f} s")
-    print(f"HTTP requests: {requests.responses['v1']:,} succeeded, {len(requests.failures) + errors} failed")
-    print(f"slowest response: {requests.slowest_s:.2f} s")
-    print(f"new database connections: {rows.connection_count:,} opened, {len(rows.failures)} failed")
-    print(f"persistent database connections: {managers + workers} in use, {len(rows.resets)} resets")
-    print(f"rows: {len(rows.acknowledged):,} acknowledged, {len(result.lost_rows)} lost")
-    print(f"tasks: {len(result.replaced_tasks)} of {result.task_count} replaced")
-    failures = (requests.failures, rows.failures, rows.resets)
-    for failure in (each for kind in failures for each in kind[:10]):
-        print(f"  {failure}")
-    return errors + sum(map(len, failures)) + len(result.lost_rows) + len(result.replaced_tasks)
+        if reason := prepare_previous_version(Path(directory)):
+            sys.exit(reason)
+        result = upgrade_under_load(Path(directory), workers=workers, pause_s=PAUSE_S)
+    print(f"{MANAGERS + workers} nodes, installed from {PREVIOUS_COMMIT}")
+    for step in result.steps:
+        print(f"swarmctl {step.command}: {step.duration_s:.0f} s, {step.replaced_tasks.total()} tasks replaced")
+        print(f"  requests: {step.succeeded:,} succeeded, {len(step.failures)} failed, slowest {step.slowest_s:.2f} s")
+        print(f"  requests that reconnected to the database: {step.retried}")
+        for failure in step.failures[:10]:
+            print(f"  {failure}")
+    count, failed = len(result.acknowledged), sum(len(step.failures) for step in result.steps)
+    print(f"all requests: {count:,} succeeded with {2 * count:,} rows, {failed} failed")
+    print(f"requests with a lost row: {len(result.lost)} in the database, {len(result.lost_in_restore)} in its restore")
+    return failed + len(result.lost | result.lost_in_restore)
 
 
 if __name__ == "__main__":

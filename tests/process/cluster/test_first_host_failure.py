@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -17,7 +16,7 @@ from tests.process.permissions.test_shared_cluster_guide import receive_notifica
 from tests.support.fakes.control_server import ServedSocket
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.own_network import in_network
-from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.hosts.ssh_machine import MISSING, SshMachine, write_shared_ssh
 from tests.support.nodes.swarm import SHORT_HEARTBEAT_S, SWARMCTL, clean_environment
 from tests.support.nodes.timers import SHORT_ALERT_CHECK, write_timers
 from tests.support.waiting import scaled, wait_until
@@ -49,9 +48,7 @@ def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[B
             )
             for number in (1, 2, 3)
         ]
-        (tmp_path / "config").write_text("".join((server.directory / "config").read_text() for server in servers))
-        (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {tmp_path}/config "$@"\n')
-        (tmp_path / "ssh").chmod(0o755)
+        write_shared_ssh(tmp_path, servers)
         yield cables, servers
 
 

@@ -1,4 +1,4 @@
-"""A database that the previous version deployed keeps serving its clients during an upgrade."""
+"""An application and a highly available database from the previous version keep serving during and after an upgrade."""
 
 from __future__ import annotations
 
@@ -6,20 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release, mark_as_older
-from tests.support.nodes.loaded_upgrade import CAN_RUN, REQUIREMENTS, upgrade_under_load
+from tests.support.nodes.loaded_upgrade import DATABASE, WEB, prepare_previous_version, upgrade_under_load
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900), pytest.mark.skipif(not CAN_RUN, reason=REQUIREMENTS)]
+pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1800)]
 
 
-def test_upgrade_from_previous_version_loses_no_row_and_no_new_connection(tmp_path: Path) -> None:
-    if error := export_previous_release(tmp_path, PREVIOUS_COMMIT):
-        pytest.skip(f"UPGRADES ARE UNTESTED: needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
-    mark_as_older(tmp_path / "swarmbus")  # Right after a release, the checkout has the same code.
-    result = upgrade_under_load(tmp_path, managers=1, workers=1, pause_s=0.1)
-    assert result.rows.acknowledged
-    assert result.lost_rows == set()
-    assert result.rows.failures == []
-    assert result.requests.failures == []
-    assert result.requests.responses.keys() == {"v1"}
-    assert result.replaced_tasks == set()
+def test_upgrade_from_previous_version_loses_no_row_and_no_request(tmp_path: Path) -> None:
+    if reason := prepare_previous_version(tmp_path):
+        pytest.skip(f"UPGRADES ARE UNTESTED: {reason}")
+    result = upgrade_under_load(tmp_path, workers=0, pause_s=0.5)
+    assert result.acknowledged
+    assert result.lost == result.lost_in_restore == set()
+    assert {step.command: step.failures for step in result.steps if step.failures} == {}
+    upgrade, database_update, *releases = result.steps
+    assert (upgrade.retried, upgrade.replaced_tasks) == (0, {})
+    assert (database_update.replaced_tasks[DATABASE], database_update.replaced_tasks[WEB]) == (3, 0)
+    assert [(each.retried, each.replaced_tasks) for each in releases] == [(0, {WEB: 3})] * 3

@@ -43,6 +43,13 @@ class HttpLoad:
         with self._lock:
             return sum(self.responses.values())
 
+    def take_results(self) -> tuple[Counter[str], list[str], float]:
+        """Return and reset the responses, the failures, and the longest response time."""
+        with self._lock:
+            results = self.responses, self.failures, self.slowest_s
+            self.responses, self.failures, self.slowest_s = Counter(), [], 0.0
+        return results
+
     def __enter__(self) -> Self:
         # A service can converge before its tasks listen, and before every gateway has its route.
         for url in self._urls:

@@ -12,7 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Self
@@ -171,3 +171,10 @@ class SshMachine:
 
     def _write(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text)
+
+
+def write_shared_ssh(directory: Path, machines: Iterable[SshMachine]) -> None:
+    """Write an ``ssh`` that reaches all these hosts. ``directory`` must be first in $PATH."""
+    (directory / "config").write_text("".join((each.directory / "config").read_text() for each in machines))
+    (directory / "ssh").write_text(_SSH.format(ssh=shutil.which("ssh"), home=directory))
+    (directory / "ssh").chmod(0o755)
