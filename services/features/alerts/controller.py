@@ -10,9 +10,17 @@ import asyncio
 
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
 from swarmbus.features.alerts.config import PROCESS_NAME
-from swarmbus.features.alerts.core.destinations import find_alert, find_destination
+from swarmbus.features.alerts.core.destinations import find_alert, find_destination, get_pause
 from swarmbus.features.alerts.core.notices import list_notices
-from swarmbus.features.alerts.messages import DESTINATION, NOTICES, SEND_TEST, TRY, TryAlertReply, TryAlertRequest
+from swarmbus.features.alerts.messages import (
+    DESTINATION,
+    GET_PAUSE,
+    NOTICES,
+    SEND_TEST,
+    TRY,
+    TryAlertReply,
+    TryAlertRequest,
+)
 from swarmbus.features.alerts.records import ALERT_KIND
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer, send_on_change
@@ -31,6 +39,7 @@ class AlertsController(Controller):
         dependencies.replica.add_listener(self._on_store_changes)
         requests.read(DESTINATION, lambda request: find_destination(requests.state, request.ref))
         requests.read(NOTICES, lambda _: list_notices(requests.state, requests.runtime.clock.wall()))
+        requests.read(GET_PAUSE, lambda _: get_pause(requests.state))
         requests.table.on_call(TRY, self._forward_test_alert)
 
     def _on_store_changes(self, batch: ChangeBatch) -> None:

@@ -41,8 +41,15 @@ class AlertNotices(Value, frozen=True, kw_only=True):
     by_alert: dict[str, tuple[Issue, ...]] = {}
 
 
+class AlertPause(Value, frozen=True, kw_only=True):
+    """Whether a rehearsal pauses alerts. The alerts process must not read the cluster, which has the join tokens."""
+
+    is_paused: bool
+
+
 TRY = declare_leader_call("alert.try", TryAlertRequest, TryAlertReply, Owner.DISPATCHER, MANAGERS, timeout_s=20.0)
 SEND_TEST = Call(name="alert.send_test", request=TryAlertRequest, reply=TryAlertReply, owner=Owner.FEATURE)
 NOTICES = Call(name="alert.notices", request=Empty, reply=AlertNotices, owner=Owner.DISPATCHER)
+GET_PAUSE = Call(name="alert.get_pause", request=Empty, reply=AlertPause, owner=Owner.DISPATCHER)
 DESTINATION = Call(name="alert.destination", request=GetRequest, reply=AlertDestination, owner=Owner.DISPATCHER)
 """This method has no roles, so that no gateway forwards it, because the reply contains secrets."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.alerts.messages import DESTINATION, NOTICES, SEND_TEST, TRY
+from swarmbus.features.alerts.messages import DESTINATION, GET_PAUSE, NOTICES, SEND_TEST, TRY
 from swarmbus.kit.messages.methods_part import FeatureMethod, MethodsPart
 from swarmbus.kit.model.security.users import UserRole
 
@@ -13,5 +13,6 @@ PART = MethodsPart(
         FeatureMethod(call=SEND_TEST),
         FeatureMethod(call=DESTINATION),
         FeatureMethod(call=NOTICES),
+        FeatureMethod(call=GET_PAUSE),
     )
 )

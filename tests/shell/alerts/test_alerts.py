@@ -17,11 +17,18 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.alerts.core.destinations import find_destination
+from swarmbus.features.alerts.core.destinations import find_destination, get_pause
 from swarmbus.features.alerts.core.notices import list_notices
 from swarmbus.features.alerts.core.notifications import AlertNotification
 from swarmbus.features.alerts.core.proxies import ProxySettings
-from swarmbus.features.alerts.messages import DESTINATION, NOTICES, AlertDestination, AlertNotices
+from swarmbus.features.alerts.messages import (
+    DESTINATION,
+    GET_PAUSE,
+    NOTICES,
+    AlertDestination,
+    AlertNotices,
+    AlertPause,
+)
 from swarmbus.features.alerts.records import AlertFormat
 from swarmbus.features.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.features.alerts.shell.alert_sender import AlertSender
@@ -89,6 +96,9 @@ class Swarm:
     async def list_notices(self, context: Context, request: Empty) -> AlertNotices:
         return list_notices(self.server.state, self.clock.wall())
 
+    async def get_pause(self, context: Context, request: Empty) -> AlertPause:
+        return get_pause(self.server.state)
+
     async def pass_time(self, seconds: int) -> None:
         """Check for alerts every ten seconds, and wait for the deliveries."""
         for _ in range(0, seconds, 10):
@@ -107,6 +117,7 @@ async def alert_cluster() -> AsyncIterator[Swarm]:
         table = Table(trusted=True)
         table.on_call(DESTINATION, swarm.get_destination)
         table.on_call(NOTICES, swarm.list_notices)
+        table.on_call(GET_PAUSE, swarm.get_pause)
         await bus.listen_local("/run/dispatcher.sock", table)
         yield swarm
     await own.close()
@@ -132,6 +143,19 @@ def test_alert_is_sent_once_despite_leader_change_and_its_webhook_url_is_redacte
             assert [json.loads(each.body)["title"] for each in receiver.requests[1:]] == ["resolved: node n2 is down"]
             (resource,) = swarm.server.state.resources.values()
             assert TOKEN.encode() not in resource.spec.payload
+
+    run_async(scenario())
+
+
+def test_alert_sender_never_reads_cluster_with_join_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with alert_cluster() as swarm, http_receiver() as receiver:
+            await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/hook")
+            for method in ("get", "list"):
+                monkeypatch.setattr(type(swarm.client.clusters), method, None)
+            swarm.server.issues = (NODE,)
+            await swarm.pass_time(90)
+            assert len(receiver.requests) == 1
 
     run_async(scenario())
 

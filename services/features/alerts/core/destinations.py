@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from swarmbus.dispatcher.core.base.object_lookup import find_by_name, find_cluster
-from swarmbus.features.alerts.messages import AlertDestination
+from swarmbus.features.alerts.messages import AlertDestination, AlertPause
 from swarmbus.features.alerts.records import ADDRESS_OF, Alert, AlertFormat, address_secret_name, decode_alert
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.objects import Secret
+from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.state.view import StoreView
 
 
@@ -34,3 +35,7 @@ def find_destination(view: StoreView, name: str) -> AlertDestination:
 
 def _read_secret_text(secret: Secret | None) -> str:
     return "" if secret is None else secret.spec.data.decode(errors="replace").strip()
+
+
+def get_pause(view: StoreView) -> AlertPause:
+    return AlertPause(is_paused=is_paused(find_cluster(view, ""), Activity.ALERTS))

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.alerts.core import notifications
 from swarmbus.features.alerts.core.formats import TEST
-from swarmbus.features.alerts.messages import DESTINATION, NOTICES, AlertNotices
+from swarmbus.features.alerts.messages import DESTINATION, GET_PAUSE, NOTICES, AlertNotices
 from swarmbus.features.alerts.records import (
     Alert,
     AlertFormat,
@@ -33,7 +33,6 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.extensions import ResourceSpec
-from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -78,7 +77,8 @@ class AlertSender:
         for alert in [alert for name, alert in self._unsaved.items() if name not in busy]:
             await self._save_delivery_result(alert)
         alerts, issues = await self._client.alerts.list(), await self._client.issues.list()
-        if is_paused(await self._client.clusters.get(), Activity.ALERTS):
+        dispatcher = await self._dispatcher.get_connection()
+        if (await dispatcher.call(GET_PAUSE, Empty())).is_paused:
             return
         notices = (await self._fetch_notices()).by_alert
         self._heartbeats_due = {name: at for name, at in self._heartbeats_due.items() if at > self._clock.monotonic()}
