@@ -79,7 +79,7 @@ def _start(source: Path, idle_s: float, swarm: Swarm) -> dict[str, float]:
         node = swarm.joining(name) if swarm.nodes else swarm.node(name)
         node.source = source
         figures[f"{name}: ready"] = _started_s(node)
-        figures[f"{name}: processor"] = sum(map(_cpu_time_s, _processes(node)))
+        figures[f"{name}: processor"] = sum(map(_cpu_time_s, processes_of(node.state_dir)))
     time.sleep(idle_s)
     for name, node in swarm.nodes.items():
         figures[f"{name}: MiB"] = weight_mib(node)
@@ -147,7 +147,7 @@ def _measure_memory(swarm: Swarm) -> None:
     nodes = (swarm.start("n1"), swarm.join("n2"))
     time.sleep(IDLE_S)
     for name, node in zip(("manager", "worker"), nodes, strict=True):
-        weights = {_process_name(pid): _pss_mib(pid) for pid in _processes(node)}
+        weights = {_process_name(pid): _pss_mib(pid) for pid in processes_of(node.state_dir)}
         parts = ", ".join(f"{process} {mib:.0f}" for process, mib in sorted(weights.items()))
         print(f"{'memory of an idle ' + name:<36} {sum(weights.values()):6.1f} MiB   ({parts})")
 
@@ -164,7 +164,7 @@ def _measure_idle_cpu(swarm: Swarm) -> None:
 
 def _print_shares(swarm: Swarm, label: str) -> None:
     time.sleep(IDLE_S)
-    pids = {name: _processes(node) for name, node in swarm.nodes.items()}
+    pids = {name: processes_of(node.state_dir) for name, node in swarm.nodes.items()}
     before = {name: sum(map(measure_exact_cpu_time_s, pids[name])) for name in pids}
     time.sleep(QUIET_S)
     shares = {name: (sum(map(measure_exact_cpu_time_s, pids[name])) - before[name]) / QUIET_S for name in pids}
@@ -187,14 +187,7 @@ def _process_name(pid: int) -> str:
 
 def weight_mib(node: SwarmNode) -> float:
     """Return the proportional set size of all processes of a node."""
-    return sum(map(_pss_mib, _processes(node)))
-
-
-def _processes(node: SwarmNode) -> list[int]:
-    """Return a node's PIDs, including taskd, whose command line has the state directory inside a flag."""
-    tasks = f"--tasks-dir={node.state_dir}/"
-    taskds = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal() and tasks in command_of(int(entry))]
-    return [*processes_of(node.state_dir), *taskds]
+    return sum(map(_pss_mib, processes_of(node.state_dir)))
 
 
 def _pss_mib(pid: int) -> float:
