@@ -11,14 +11,15 @@ import pytest
 
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.drivers.api import Rejected
+from swarmbus.agent.drivers.isolation.process import IsolationSettings
 from swarmbus.agent.drivers.oci.spec import find_user
 from swarmbus.agent.drivers.process.spec import CERTIFICATES, PreparedTaskResources, build_taskd_spec, parse_stop_signal
 from swarmbus.agent.drivers.process.task import exit_status
 from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars
 from swarmbus.agent.taskd.launch import PYTHON_OPTIONS
 from swarmbus.agent.taskd.records import Exit, TaskInfo
-from swarmbus.kit.model.specs import ContainerSpec
-from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.specs import ContainerSpec, Mount
+from swarmbus.kit.model.states import MountType, Protocol
 from tests.support.components.process_tasks import bundle_of
 
 
@@ -125,3 +126,22 @@ def test_uploaded_application_gets_version_and_ca_bundle_variables() -> None:
     assert variables["PATH"].startswith("/trees/python/bin:")
     assert variables.get("SSL_CERT_FILE") == next((each for each in CERTIFICATES if Path(each).exists()), None)
     assert environment_of("SSL_CERT_FILE=/own")["SSL_CERT_FILE"] == "/own"
+
+
+def test_application_with_read_only_home_gets_runtime_directory_only_when_tmp_is_private(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("swarmbus.agent.drivers.isolation.sandbox._require_bubblewrap", lambda: ("bwrap",))
+
+    def find_directory(isolation: IsolationSettings | None, **fields: object) -> str | None:
+        bundle = bundle_of("t1", ContainerSpec(image="127.0.0.1:4250/shop:1", command=("gunicorn",), **fields))
+        context = PreparedTaskResources(work_dir=Path("/tasks/t1/work"), files={}, isolation=isolation)
+        return dict(each.split("=", 1) for each in build_taskd_spec(bundle, (), context).env).get("XDG_RUNTIME_DIR")
+
+    rootless = IsolationSettings(sandboxed=True)
+    assert find_directory(rootless) == "/tmp"
+    assert find_directory(rootless, env=("XDG_RUNTIME_DIR=/own",)) == "/own"
+    assert find_directory(rootless, mounts=(Mount(type=MountType.BIND, source="/tmp", target="/tmp/"),)) is None
+    assert find_directory(rootless, read_only=True) is None
+    assert find_directory(IsolationSettings(sandboxed=True, uid=70000)) is None
+    assert find_directory(None) is None

@@ -382,6 +382,9 @@ def _build_environment(
     if container.image and not context.runtimes:
         variables["SWARMBUS_VERSION"] = split_image(container.image)[1]
         variables["SWARMBUS_APP_DIR"] = str(context.work_dir)
+        if variables.get("HOME") != str(context.work_dir) and _has_private_tmp(container, context.isolation):
+            # The sandbox makes HOME read-only, and servers such as gunicorn otherwise create their sockets there.
+            variables.setdefault("XDG_RUNTIME_DIR", str(argument_paths.TEMPORARY))
     if context.python is not None:
         if PREFIX_VARIABLE in defaults and "PATH" in defaults:
             variables["PATH"] = f"{defaults['PATH']}:{variables['PATH']}"
@@ -393,6 +396,13 @@ def _build_environment(
     # Apply the variables from the task's spec last, so that they override the ones above.
     variables |= dict(entry.partition("=")[::2] for entry in container.env)
     return tuple(f"{name}={value}" for name, value in variables.items())
+
+
+def _has_private_tmp(container: ContainerSpec, isolation: IsolationSettings | None) -> bool:
+    """Return whether a task has a writable ``/tmp`` that it shares with no other task or host process."""
+    targets = (Path(os.path.realpath(each.target)) for each in container.mounts)
+    is_mounted = any(each.is_relative_to(argument_paths.TEMPORARY) for each in targets)
+    return runs_in_sandbox(container, isolation) and not (container.read_only or is_mounted)
 
 
 def _needs_setpriv(container: ContainerSpec) -> bool:
