@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
+from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
 from swarmbus.features.releases.workflows.stack.versions import (
     PROGRAM,
     VERSIONS,
@@ -85,3 +86,12 @@ def test_label_that_identifies_application_is_kept_across_versions() -> None:
     annotations = Annotations(name="web", labels={PROGRAM: "example.org/ana/shop"})
     spec = with_image(ServiceSpec(annotations=annotations, task=TaskSpec(driver="process")), image(1), ())
     assert build_version_labels(spec, image(2))[PROGRAM] == "example.org/ana/shop"
+
+
+def test_release_source_has_image_version_unless_commit_is_clean() -> None:
+    app = SourceDeploySettings("Procfile at 20261222-071200", lambda _: ())
+    tags = ["20261222-071245.3f2a91c0"]
+    assert app.format_source(tags) == "Procfile at 20261222-071245"
+    assert app._replace(commit="abc", is_dirty=True).format_source(tags) == "Procfile at 20261222-071245"
+    assert app._replace(source="Procfile at abc", commit="abc").format_source(tags) == "Procfile at abc"
+    assert app.format_source([]) == app.format_source([*tags, "other.99999999"]) == app.source

@@ -62,6 +62,7 @@ from swarmbus.features.releases.workflows.rollout.observer import DeploymentObse
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.stack.build_history import collect_build_logs, save_builds
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.features.releases.workflows.stack.versions import parse_tag_version
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
@@ -103,6 +104,13 @@ class SourceDeploySettings(NamedTuple):
     commit_path: str = ""
     notices: tuple[str, ...] = ()
     """The notices from before the build, which the next deployment omits."""
+
+    def format_source(self, tags: Iterable[str]) -> str:
+        """Return ``source`` with the version in the images' tags instead of its timestamp. A clean commit stays."""
+        versions = set(map(parse_tag_version, tags))
+        if len(versions) != 1 or (self.commit and not self.is_dirty):
+            return self.source
+        return f"{self.source.rsplit(' at ', 1)[0]} at {versions.pop()}"
 
 
 class _EventReplay:
@@ -207,7 +215,9 @@ class Deployment:
         rotated = [each for each in plan.payloads if each.verb == "rotate"]
         release = ReleasePlan(
             stack=plan.stack,
-            source=app.source if app else ", ".join(name for name, _ in file.sources),
+            source=app.format_source(each.tag for each in programs.values())
+            if app
+            else ", ".join(name for name, _ in file.sources),
             file="---\n".join(text if text.endswith("\n") else f"{text}\n" for _, text in file.sources),
             steps=to_release_steps(plan.steps),
             rotated=tuple(f"{each.noun} {each.name}" for each in rotated),

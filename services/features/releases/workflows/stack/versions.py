@@ -85,7 +85,11 @@ def find_rollback_image(spec: ServiceSpec, tag: str = "") -> str:
 
 def parse_image_version(image: str) -> str:
     """Return the version name in an image reference."""
-    return split_image(image)[1].rpartition(_CONTENT_SEPARATOR)[0] or split_image(image)[1]
+    return parse_tag_version(split_image(image)[1])
+
+
+def parse_tag_version(tag: str) -> str:
+    return tag.rpartition(_CONTENT_SEPARATOR)[0] or tag
 
 
 def format_short_image(image: str | None) -> str:
