@@ -50,6 +50,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import decode_object
 from swarmbus.kit.state.transaction import Op, Transaction, create
@@ -324,3 +325,15 @@ def test_basic_auth_route_names_its_stack() -> None:
     spec = replace(spec, annotations=replace(spec.annotations, labels={STACK_LABEL: "shop"}))
     (route,) = RouteTableBuilder(build_state(build_secret(), build_service(spec))).build_full_table().routes
     assert route.stack == "shop"
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ("http", "run `swarmctl app maintenance off -a shop`"),
+        ("maintenance=true", "remove the port's maintenance option or label"),
+    ],
+)
+def test_maintenance_remedy_names_app_command_unless_port_has_own_option(options: str, remedy: str) -> None:
+    web = build_service(with_domains(build_spec(options), (), maintenance=True))
+    assert [each.remedy for each in diagnose_port_policies(build_state(web), web)] == [remedy]

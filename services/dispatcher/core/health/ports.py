@@ -29,12 +29,13 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
 from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Node, Service, get_stack_name
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import as_final
-from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest
+from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.workloads.app_domains import MAINTENANCE_LABEL
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.state.view import StoreView
@@ -54,6 +55,8 @@ def diagnose_port_policies(view: StoreView, service: Service) -> Iterator[Issue]
         effect = f"port {port.published_port} responds to every request with status 503"
         if http.maintenance:
             remedy = suggest("remove the port's maintenance option or label")
+            if str(port.target_port) in service.spec.annotations.labels.get(MAINTENANCE_LABEL, "").split():
+                remedy = suggest("run ", swarmctl("app maintenance off -a", get_stack_name(service)))
             yield Issue(about=about, state=IN_MAINTENANCE, waits_for=f"maintenance to end: {effect}", **remedy.fields)
         if http.basic_auth_secret and not read_password_hashes(view, http.basic_auth_secret):
             waits_for = f"a valid htpasswd file in secret {http.basic_auth_secret}: {effect}"
