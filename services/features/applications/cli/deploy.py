@@ -52,7 +52,9 @@ _REPEATED_FLAGS: Final = (
 
 def add_deploy_arguments(parser: CommandParser) -> None:
     parser.add_argument(
-        "--name", metavar="NAME", help="application name (default: from the stack file, then the directory name)"
+        "--name",
+        metavar="NAME",
+        help="application name (default: from the stack file, then the Git remote, then the directory name)",
     )
     parser.add_argument(
         "-c",
