@@ -63,7 +63,10 @@ def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
 def _find_rollback_stack(issue: Issue) -> str:
     """Return the stack that the remedy rolls back, or an empty string. Text can name only the issue's own stack."""
     for command in issue.commands:
-        if command.argv[1:3] == ("stack", "rollback") and len(command.argv) > 3:
+        if (
+            command.argv[1:3] in {("stack", "rollback"), ("deploy", "--rollback"), ("deploy", "--to")}
+            and len(command.argv) > 3
+        ):
             return command.argv[-1]
     return issue.stack if not issue.commands and suggests_stack_rollback(issue.remedy, issue.stack) else ""
 

@@ -13,6 +13,7 @@ from swarmbus.features.applications.workflows.environment import change_variable
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, scale_app
 from swarmbus.features.releases.core.control import list_records
+from swarmbus.features.releases.core.remedies import find_rollback_command, suggest_rollback
 from swarmbus.features.releases.records import ReleaseState
 from swarmbus.features.releases.workflows.deploying import variable_changes
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
@@ -27,6 +28,7 @@ from swarmbus.operations.variables_record import fetch_variables
 from tests.shell.applications.test_app_releases import command, deploy, get_ports, process, read_web, set_mode
 from tests.shell.releases.test_releases import LONG_S, Blog, render
 from tests.shell.releases.test_releases import run as run
+from tests.shell.releases.test_retained_objects import run_command
 from tests.support.waiting import eventually
 
 
@@ -202,5 +204,19 @@ def test_rollbacks_keep_rotated_password(run: Any) -> None:
         for image in "v2", "v1":
             await blog.roll_back()
             assert (await read_web(blog), blog.spec("web").task.container.secrets) == ((image, None, 1), rotated)
+
+    run(test)
+
+
+@pytest.mark.parametrize(("to", "flags"), [(None, "--rollback"), (1, "--to 1")])
+def test_suggested_deploy_command_rolls_back_application(run: Any, to: int | None, flags: str) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        await deploy(blog, process("v2"))
+        web = blog.state.find_service_by_name("blog_web")
+        remedy = suggest_rollback("blog", is_app=True, to=to) if to else find_rollback_command(blog.state, web)
+        assert remedy.text == f"`swarmctl deploy {flags} --name blog`"
+        code, output = await run_command(blog, *remedy.commands[0].argv[1:], "--stable=0s")
+        assert (code, blog.images()) == (0, {"web": "v1"}), output
 
     run(test)

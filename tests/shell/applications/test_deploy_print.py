@@ -36,6 +36,7 @@ def test_deploy_output_writes_stack_file_and_never_overwrites(
     assert (tmp_path / "Procfile").read_text() == "web: ./serve\n"
 
     assert main([*deploy, "--print", "--output", "stack.yaml"]) == 0
+    assert "swarmctl app domain add" in Path("stack.yaml").read_text()
     assert capsys.readouterr().out == ""
     written = (tmp_path / "stack.yaml").read_text()
     assert 'name: "shop"\nservices:\n  web:' in written

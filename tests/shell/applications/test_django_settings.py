@@ -389,3 +389,9 @@ def test_setup_follows_loaded_settings(
     items = needs and plan_setup(needs, AppManifest(), state).items
     assert (needs and [x.remedy.removeprefix("swarmctl ").removeprefix("env set shop ") for x in items]) == expected
     assert not (tmp_path / "written").exists()
+
+
+def test_https_redirect_of_application_suggests_domain() -> None:
+    settings = EffectiveSettings(kind="django", found=frozenset({"debug"}), left=frozenset({"needs_https"}))
+    step = next(SettingsAdvice(SPEC, (ADDRESS,), settings).list_steps())
+    assert step.endswith("first run `swarmctl app domain add HOST -a shop`")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.kit.errors import Dependents, Details, InvalidArgument
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -16,6 +17,8 @@ from swarmbus.web.core.issues import format_issues
     [
         (swarmctl("stack rollback", "shop", backticks=False), "shop"),
         (swarmctl("stack rollback --to", "2", "shop"), "shop"),
+        (suggest_rollback("shop", is_app=True), "shop"),
+        (suggest_rollback("shop", is_app=True, to=2), "shop"),
         (suggest("run `swarmctl stack rollback shop`"), "shop"),
         (suggest("run `swarmctl stack rollback other`"), ""),
         (suggest("the service suggests: `swarmctl stack rollback shop`"), ""),

@@ -24,7 +24,7 @@ from swarmbus.features.releases.interface.values import HintScope, SettingsRepor
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.status.remedy import Remedy, host_script, join_remedies, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, host_script, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 SERVICES_MAX: Final = 8
@@ -144,7 +144,11 @@ class SettingsAdvice:
             else:
                 assignments.append(f"{name}={self._format_value(change, old)}")
         if "needs_https" in settings.left - settings.found:
-            yield "the production settings redirect to HTTPS, so first set `x-ingress: {host: NAME, tls: auto}` on port 443"
+            action = suggest("set `x-ingress: {host: NAME, tls: auto}` on port 443")
+            if self._app:
+                app = self._spec.annotations.labels.get(STACK_LABEL, "")
+                action = suggest("run ", swarmctl("app domain add", Placeholder("HOST"), "-a", app))
+            yield suggest("the production settings redirect to HTTPS, so first ", action)
         if assignments and not self._app:
             yield f"set these variables in the stack file, and deploy again: {' '.join(assignments)}"
         elif assignments:

@@ -40,8 +40,8 @@ _QUOTED_PACKAGES: Final = re.compile(r"""(["'])([a-z][\w.+,*<>=!~ -]*)\1""")
 _PROCFILE_HEADER: Final = "# The commands are in the Procfile, or are detected if there is none.\n"
 _DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
 _EXAMPLES: Final = """\
-# For a website with HTTPS:
-#     ports: [{target: PORT, published: 443, x-ingress: {host: www.example.org, tls: auto}}]
+# For a website with HTTPS, deploy it and run:
+#     swarmctl app domain add www.example.org
 # For persistent data, remove start-first below and add:
 #     volumes: ["data:/data"]
 # and at the end of this file:
@@ -231,7 +231,7 @@ def render_stack_file(
     copied. The commands in ``declared`` are copied too.
     """
     port = container_port or 80
-    header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES.replace("PORT", str(port))
+    header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES
     schedules = {name: each.schedule for name, each in declared.processes.items()} if declared else {}
     lines = [header, f"name: {json.dumps(name)}", "services:"]
     for process_type in processes:

@@ -15,6 +15,7 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.kit.model.objects import Resource, Service, get_stack_name
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, swarmctl
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_migration
 from swarmbus.kit.state.view import StoreView
 
@@ -27,13 +28,21 @@ def list_active_releases(view: StoreView, stack: str) -> list[ReleaseRecord]:
     return decode_releases(filter(is_active_release, list_stack_releases(view, stack)))
 
 
+def suggest_rollback(stack: str, *, is_app: bool, to: int | None = None) -> Remedy:
+    """Return the command that restores the previous release, or release ``to``. It works in any directory."""
+    target = () if to is None else ("--to", str(to))
+    if is_app:
+        return swarmctl("deploy", *(target or ("--rollback",)), "--name", stack)
+    return swarmctl("stack rollback", *target, stack)
+
+
 def format_stack_rollback(view: StoreView, service: Service, records: Sequence[ReleaseRecord]) -> Remedy:
     """Return the stack's rollback command if it gives a service the last version that worked, or an empty remedy."""
     full = [each for each in records if not each.release.is_partial]
     good = [each for each in full if each.release.state is ReleaseState.SUCCEEDED]
     if not good or _is_left_by_rollback(view, service, full[full.index(good[-1]) :]):
         return NO_REMEDY
-    last, update = good[-1].release, service.update_status
+    last, update, is_app = good[-1].release, service.update_status, is_app_process(service.spec)
     changed_at = service.meta.updated_at if update is None else update.started_at
     if good[-1] is not full[-1]:
         is_restored = _has_other_version(good[-1], service)
@@ -43,8 +52,8 @@ def format_stack_rollback(view: StoreView, service: Service, records: Sequence[R
         is_last_change = changed_at >= last.started_at and not last.restores
         is_restored = is_last_change and len(good) > 1 and _has_other_version(good[-2], service)
         if is_restored and list_undoable([each.release for each in records]):  # Those would be undone first.
-            return swarmctl("stack rollback --to", str(good[-2].release.number), last.stack)
-    return swarmctl("stack rollback", last.stack) if is_restored else NO_REMEDY
+            return suggest_rollback(last.stack, is_app=is_app, to=good[-2].release.number)
+    return suggest_rollback(last.stack, is_app=is_app) if is_restored else NO_REMEDY
 
 
 def _is_left_by_rollback(view: StoreView, service: Service, records: Sequence[ReleaseRecord]) -> bool:

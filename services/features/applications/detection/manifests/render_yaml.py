@@ -73,7 +73,7 @@ _DATABASE_KEYS: Final = frozenset({
 })  # fmt: skip  # several items per line
 _REMEDIES: Final = {
     "scaling": f"use deploy.x-autoscale {IN_STACK_FILE}",
-    **dict.fromkeys(("domains", "domain"), f"use x-ingress {IN_STACK_FILE}"),
+    **dict.fromkeys(("domains", "domain"), "use `swarmctl app domain add HOST`"),
     "ipAllowList": f"the site accepts every client until you use x-ingress with allow {IN_STACK_FILE}",
     "maxShutdownDelaySeconds": f"use stop_grace_period {IN_STACK_FILE}",
     "dockerCommand": f"use command {IN_STACK_FILE}",

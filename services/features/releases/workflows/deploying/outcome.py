@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import PlanAction, Release, ReleasePlan, ReleaseState, ReleaseStatus
 from swarmbus.kit.errors import Unimplemented
@@ -76,7 +77,7 @@ def _describe(
         and plan.previous_variables is None
         and not plan.is_rollback
     ):
-        yield f"to undo this deployment, run `swarmctl stack rollback {plan.stack}`"
+        yield f"to undo this deployment, run {suggest_rollback(plan.stack, is_app=plan.is_app)}"
 
 
 def _format_scale_hint(plan: ReleasePlan, names: Sequence[str]) -> str:

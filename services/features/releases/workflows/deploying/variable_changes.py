@@ -15,6 +15,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from swarmbus.features.releases import records
+from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
@@ -105,7 +106,7 @@ async def release_changes(
         current = records.find_current_release(await context.client.releases.list(app))
         if current is not None and current.state is records.ReleaseState.SUPERSEDED:
             note(f"warning: {app} keeps the code of release {current.number}, which was not verified")
-            note(f"  hint: if that code causes the failure, run `swarmctl stack rollback {app}`")
+            note(f"  hint: if that code causes the failure, run {suggest_rollback(app, is_app=True)}")
     return True
 
 

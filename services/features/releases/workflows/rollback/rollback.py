@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases import records
 from swarmbus.features.releases.core.port_changes import find_dropped_controls, list_port_conflicts
+from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.features.releases.core.steps import resolve_secret_and_config_ids
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
@@ -83,7 +84,12 @@ async def roll_back_stack(
     if not to and await search.follows_rejection():
         if not is_dry_run:
             await context.client.releases.report_rejection(stack, is_handled=True)
-        return _skip(deployment, stack, "your last deployment was rejected or superseded", _format_repeat_hint(stack))
+        return _skip(
+            deployment,
+            stack,
+            "your last deployment was rejected or superseded",
+            _format_repeat_hint(stack, is_app=is_app),
+        )
     if undone := await roll_back_settings(deployment, history, to, is_dry_run=is_dry_run):
         return undone
     found = await (search.find_named(to) if to else search.find_previous())
@@ -99,9 +105,9 @@ async def roll_back_stack(
         steps = await _plan_restore(deployment, found, existing)
         active = [each.number for each in history if each.state.is_active]
         if active and not to and all(each.verb is records.PlanAction.LEAVE for each in steps):
-            hint = f"to cancel that release, run `swarmctl stack rollback --to {number} {stack}`"
+            hint = f"to cancel that release, run {suggest_rollback(stack, is_app=is_app, to=number)}"
             return _skip(deployment, stack, f"release {active[-1]} is still in progress", hint)
-        for line in _describe_restore(found, steps):
+        for line in _describe_restore(found, steps, is_app=is_app):
             context.output.print_to_stderr(line)
     plan = await admit_plan(
         context.client,
@@ -156,14 +162,14 @@ def _describe_no_change(stack: str, reason: str, hint: str) -> tuple[str, str]:
     return f"warning: {stack}: nothing to undo: {reason}, so this rollback changes no service", f"  hint: {hint}"
 
 
-def _format_repeat_hint(stack: str) -> str:
-    return f"to restore an earlier version, run `swarmctl stack rollback {stack}` again"
+def _format_repeat_hint(stack: str, *, is_app: bool) -> str:
+    return f"to restore an earlier version, run {suggest_rollback(stack, is_app=is_app)} again"
 
 
-def _describe_restore(found: RollbackTarget, steps: Sequence[ServiceStep]) -> Iterator[str]:
+def _describe_restore(found: RollbackTarget, steps: Sequence[ServiceStep], *, is_app: bool) -> Iterator[str]:
     stack, changed = found.plan.stack, [each for each in steps if each.verb is not records.PlanAction.LEAVE]
     if found.failure and not changed:
-        yield from _describe_no_change(stack, found.failure, _format_repeat_hint(stack))
+        yield from _describe_no_change(stack, found.failure, _format_repeat_hint(stack, is_app=is_app))
         return
     yield f"{stack}: rolling back to release {found.number} ({found.plan.source})"
     recorded = found.plan.specs
