@@ -145,7 +145,7 @@ async def attached_database(owner: DatabaseOwner) -> None:
     await owner.check_site(RECOVERY_S)
     await owner.deploy(owner.new_version())
     url = (await owner.run_valid("exec", f"{STACK}_web.1", "printenv", "REPORTS_URL")).stdout
-    if name not in url:
+    if name.replace("_", "-") not in url:
         raise Violation(Rule.EXIT_CODE, f"a deployment detached {name}")
     await owner.run_valid("db", "detach", name, STACK)
     await owner.check_site(RECOVERY_S)
