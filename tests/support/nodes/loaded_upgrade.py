@@ -149,7 +149,7 @@ class _Scenario:
         steps.append(self._run_step(load, "deploy", "v2"))
         steps.append(self._run_step(load, "deploy --rollback", "v1"))
         self._source = self._previous
-        steps.append(self._run_step(load, "env set CLIENT=previous", "v1"))
+        steps.append(self._run_step(load, "env set ledger CLIENT=previous", "v1"))
         self._source = ROOT
         return steps
 
@@ -190,7 +190,7 @@ class _Scenario:
         }
 
     def _find_lost(self, database: str) -> set[str]:
-        command = f"db connect {database} -qAtX -c 'SELECT key FROM entries GROUP BY key HAVING count(*) = 2'"
+        command = f"db connect {database} -- -qAtX -c 'SELECT key FROM entries GROUP BY key HAVING count(*) = 2'"
         return self._acknowledged - set(self._swarmctl(command, is_logged=False).split())
 
     def _read(self, command: str) -> Any:
