@@ -57,11 +57,10 @@ from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.metrics_charts import summarize_current_usage
 from swarmbus.web.core.storage_view import NO_STORAGE, StorageObjects
 from swarmbus.web.shell.server import HEADERS
-from tests.support.paths import ROOT
+from swarmbus.web.shell.static_files import create_static_response
 
 NOW = 1_790_000_000.0
 NODES = ("alpha", "beta", "gamma", "delta")
-DASHBOARD_DIR = ROOT / "services" / "web" / "dashboard"
 FEW = ("shop_web", "shop_cart", "shop_db", "report", "queue")
 PARTS = ("api", "web", "auth", "mail", "search", "cart", "stock", "price", "image", "audit")
 MANY = (
@@ -317,11 +316,10 @@ def served(responses: dict[str, Any] | Callable[[], dict[str, Any]]) -> Iterator
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path = self.path.partition("?")[0]
-            file = DASHBOARD_DIR / ("index.html" if path == "/" else path.removeprefix("/ui/"))
+            file = create_static_response("index.html" if path == "/" else path.removeprefix("/ui/"))
             known = responses() if callable(responses) else responses
-            kind = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}.get(file.suffix, "")
-            if kind:
-                self._respond(kind, file.read_bytes())
+            if file.body is not None:
+                self._respond(file.content_type, file.body)
             elif path in {"/ui/pictures", "/ui/logs"}:
                 self._respond("text/event-stream", f"data: {json.dumps(known.get(path, []))}\n\n".encode())
                 for update in known.get("updates", ()) if path == "/ui/pictures" else ():
