@@ -116,7 +116,7 @@ def test_deploy_directory_function_deploys_reports_failures_and_supports_rollbac
     assert capfd.readouterr() == ("", "")
 
     def scale_during_upload(event: ProgressEvent) -> None:
-        if "from stack.yaml" in event.message:
+        if "update service" in event.message:
             node.swarmctl("service", "scale", "--detach", "blog_web=0")
 
     with pytest.raises(Conflict, match="blog_web"):
