@@ -122,7 +122,11 @@ def check_backups(node: SwarmNode, tmp_path: Path, data: str) -> None:
         run(node, *shlex.split(step))
     run(node, "exec", "shop_db", "sh", "-c", POSTGRES_CHECK)
 
-    assert "warning" not in run(node, *remedy)
+    # The dump was loaded into a new volume, which doesn't descend from the snapshots.
+    output = run(node, *remedy)
+    assert (output.count("warning"), output.count("warning: the repository has another branch")) == (1, 1), output
+    [keep_current] = re.findall(r"`swarmctl ([^`]+--keep-current[^`]*)`", output)
+    assert "warning" not in run(node, *shlex.split(keep_current))
     assert "the check passed" in run(node, "volume", "test-restore", volume, "--check", POSTGRES_CHECK)
     assert "consistent" not in run(node, "why", code=None)
 
