@@ -24,15 +24,17 @@ from swarmbus.features.applications.builders.python.version_choice import choose
 from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.features.applications.builders.toolchain import Toolchain
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.runtime.elf_edits import add_library_path
 from swarmbus.operations.packages import build_tools, uv
 from swarmbus.operations.packages.conda_archives import unpack_package
+from swarmbus.operations.packages.conda_runtimes import CondaRuntime, CondaSelection
 from swarmbus.operations.packages.interpreter_sources import (
     ensure_app_interpreter,
     ensure_node_interpreter,
     update_app_interpreter,
 )
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
 from swarmbus.operations.packages.solver import SUBDIRECTORIES
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.fakes.conda_channel import create_channel, publish, write_archive
@@ -248,3 +250,36 @@ def test_missing_uv_and_go_are_downloaded(tmp_path: Path, channel: Path, monkeyp
     assert build.run(uv.run_uv, "--version") == "downloaded"
     toolchain = prepare_go(request)
     assert (toolchain.version, toolchain.build_env["CC"]) == ("Go 1.26.0", "gcc")
+
+
+@pytest.mark.parametrize("runtime", ["nodejs", pytest.param("python", marks=needs_uv)])
+def test_unavailable_pin_is_reported_only_when_version_changes(
+    tmp_path: Path, channel: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], runtime: str
+) -> None:
+    install, major = CondaSelection.install, 22 if runtime == "nodejs" else 3
+
+    def install_unless_exact(selection: CondaSelection, request: RuntimeRequest) -> CondaRuntime:
+        if ".14.1" in selection.versions[0]:
+            raise Unavailable("only the range is cached")
+        return install(selection, request)
+
+    monkeypatch.setattr(CondaSelection, "install", install_unless_exact)
+    source = {"package.json": "{}"} if runtime == "nodejs" else {".python-version": "3.14"}
+    request = create_build_request(tmp_path, source, "npm start", architectures=(NATIVE_ARCH,))
+    for patch in (1, 1, 2):
+        script = f"#!/bin/sh\necho '{json.dumps([(3, 14, patch), 'cpython', 'cpython-314'])}'"
+        files = {
+            "bin/python3": script,
+            "bin/node": "#!/bin/sh",
+            "lib/node_modules/npm/package.json": '{"version": "10"}',
+        }
+        publish(channel, NATIVE_ARCH, runtime, f"{major}.14.{patch}", files)
+        if runtime == "nodejs":
+            request = replace(request, pins=prepare_toolchains(request)[0].pins)
+        else:
+            workspace = Workspace(request, tmp_path, request.directory)
+            choose_interpreter(workspace, Resolver(workspace, None), [NATIVE_ARCH])
+            request = replace(request, pins=workspace.pins)
+        assert ("so the version changes" in capsys.readouterr().out) == (patch == 2)
+        for cache in (request.cache, tmp_path / "packages"):
+            shutil.rmtree(cache)

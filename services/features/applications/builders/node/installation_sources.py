@@ -23,7 +23,6 @@ from swarmbus.features.applications.builders.node.version_ranges import (
     parse_version,
     satisfies_range,
 )
-from swarmbus.features.applications.builders.pins import report_unavailable_pin
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.operations.packages import downloads
@@ -91,24 +90,19 @@ def _select_for_host(wanted: str, *majors: range) -> CondaSelection:
 
 def ensure_pinned_node(
     request: BuildRequest, version: str, wanted: str, local: NodeInstallation | None
-) -> NodeInstallation | None:
-    """Return the Node.js of the last release or, with a warning, this host's."""
+) -> NodeInstallation:
+    """Return the Node.js of the last release. Raises Unavailable."""
     if local is not None and format_version(local.version) == version:
         return local
     major = parse_version(version)[0]
     lts_name = _LTS_NAMES.get(major, "")
-    try:
-        with suppress(ValueError):  # The caller reports an invalid range.
-            for majors in ((range(major, major + 1),), (_MAJORS[::2], _MAJORS[1::2])):
-                if (found := _select_for_host(wanted, *majors).find(request)) and found.version == version:
-                    return _describe_runtime(found, get_host_platform())._replace(lts_name=lts_name)
-        if node := ensure_host_node(request, version, None):
-            return node._replace(lts_name=lts_name)
-        cause = "no such release exists"
-    except Unavailable as error:
-        cause = str(error)
-    report_unavailable_pin(request, f"Node.js {version}", cause)
-    return local
+    with suppress(ValueError):  # The caller reports an invalid range.
+        for majors in ((range(major, major + 1),), (_MAJORS[::2], _MAJORS[1::2])):
+            if (found := _select_for_host(wanted, *majors).find(request)) and found.version == version:
+                return _describe_runtime(found, get_host_platform())._replace(lts_name=lts_name)
+    if node := ensure_host_node(request, version, None):
+        return node._replace(lts_name=lts_name)
+    raise Unavailable("no such release exists")
 
 
 def update_host_node(request: BuildRequest, node: NodeInstallation) -> NodeInstallation:

@@ -45,7 +45,7 @@ from swarmbus.features.applications.builders.node.package_managers import (
     without_frozen_lock,
 )
 from swarmbus.features.applications.builders.node.version_ranges import Version, format_version, satisfies_range
-from swarmbus.features.applications.builders.pins import Pin
+from swarmbus.features.applications.builders.pins import Pin, report_unavailable_pin
 from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES
 from swarmbus.features.applications.builders.toolchain import (
     CREDENTIAL_NAME,
@@ -342,7 +342,13 @@ def _choose_node(request: BuildRequest, package: NodePackage, pinned: str, warni
     wanted, source = _read_required_version(request, package)
     text = request.env.get(NODE_VERSION, "").strip()
     if pinned:
-        local = ensure_pinned_node(request, pinned, text or wanted, local)
+        try:
+            local = ensure_pinned_node(request, pinned, text or wanted, local)
+        except Unavailable as error:
+            fallback = _choose_node(request, package, "", warnings)
+            if format_version(fallback.version) != pinned:
+                report_unavailable_pin(request, f"Node.js {pinned}", error)
+            return fallback
     if text:
         # An unusable value isn't an error, because the variable may have been set for another purpose.
         try:

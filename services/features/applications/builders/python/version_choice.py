@@ -127,7 +127,10 @@ def _ensure_pinned(workspace: Workspace, wanted: str) -> Interpreter:
         try:
             return ensure_app_interpreter(request, pinned)._replace(request=wanted)
         except Unavailable as error:
-            report_unavailable_pin(request, f"Python {pinned}", error)
+            fallback = ensure_app_interpreter(request, wanted)
+            if fallback.target.full_version != pinned:
+                report_unavailable_pin(request, f"Python {pinned}", error)
+            return fallback
     return ensure_app_interpreter(request, wanted)
 
 
