@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from http import HTTPStatus
 from typing import Final, NamedTuple
@@ -77,6 +78,14 @@ class HttpResult(NamedTuple):
         if self.needs_https:
             return "it redirects to HTTPS, which this port doesn't serve"
         return str(self) if self.is_error or self.status == HTTPStatus.BAD_REQUEST or self.rejected_host else ""
+
+    def format_host_hint(self, address: PublishedAddress, settings: Sequence[str]) -> str:
+        """Return the remedy if the host may be rejected, or an empty string."""
+        if self.status != HTTPStatus.BAD_REQUEST and not self.rejected_host:
+            return ""
+        host = address.host.removeprefix("*")  # Lists of allowed hosts write a wildcard as a leading dot.
+        names = f" ({', '.join(settings)})" if settings else ""
+        return f"if the application restricts host names{names}, allow {host}"
 
     def __str__(self) -> str:
         if self.status:

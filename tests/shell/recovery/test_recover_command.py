@@ -108,7 +108,13 @@ def test_site_check_sends_site_name_to_gateway_address(name: str, days: float, p
 
 @pytest.mark.parametrize(
     ("status", "converges", "was_broken", "failures"),
-    [(200, True, False, []), (502, True, False, [True]), (200, False, False, [True]), (502, True, True, [False])],
+    [
+        (200, True, False, []),
+        (502, True, False, [True]),
+        (200, False, False, [True]),
+        (502, True, True, [False]),
+        (400, True, False, [False]),
+    ],
 )
 def test_verification_fails_only_for_service_that_worked_before(
     status: int, converges: bool, was_broken: bool, failures: list[bool]
@@ -130,5 +136,7 @@ def test_verification_fails_only_for_service_that_worked_before(
             result = await verify_services(context, ["s"], ["s"] * was_broken)
         assert [each.is_failure for each in result.remarks] == failures
         assert [each.is_serving for each in result.sites] == [not failures]
+        host_hint = "if the application restricts host names (ALLOWED_HOSTS), allow 127.0.0.1"
+        assert (host_hint in [each.remedy for each in result.remarks]) == (status == 400)
 
     run_async(check())

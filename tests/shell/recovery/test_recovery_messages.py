@@ -125,3 +125,17 @@ def test_backup_list_mentions_backups_before_recovery(monkeypatch: pytest.Monkey
     monkeypatch.setattr(volume, "show_list", Mock())
     run_async(volume._list_backups(context := Mock(), Mock(volume="data")))
     assert ("restore data --from cluster --at" in str(context.output.mock_calls)) == (sources > 1)
+
+
+@pytest.mark.parametrize("is_active", [True, False])
+def test_rerun_announces_only_verification_unless_recovery_is_running(
+    monkeypatch: pytest.MonkeyPatch, is_active: bool
+) -> None:
+    monkeypatch.setattr(recover_run, "read_kit", lambda _: Mock(to="s3://127.0.0.1/backups", key_id="key"))
+    monkeypatch.setattr(recover_run, "fetch_settings", AsyncMock(return_value=Mock(key_id="key")))
+    monkeypatch.setattr(recover_run, "fetch_progress", AsyncMock(return_value=replace(PROGRESS, is_restored=True)))
+    flags = Mock(location=None, at="3h", cluster="", rehearse=False, backup_secret_env=(), backup_secret_file=())
+    context = Mock(client=AsyncMock())
+    context.client.operations.list.return_value = [Mock(kind=recover.RECOVERY.name, state=Mock(is_active=is_active))]
+    run_async(recover_run.RecoverCommand(flags, 1e9)._store_kit(context))
+    assert ("only the services are verified" in str(context.output.mock_calls)) != is_active

@@ -107,7 +107,8 @@ class RecoverCommand:
             if known.key_id != self._kit.key_id:
                 raise FailedPrecondition("this cluster has a recovery with another kit: use that kit, or a new cluster")
             if progress is not None and progress.is_restored:
-                context.output.print_to_stderr("the data is already restored, so only the services are verified")
+                if not is_running:  # Otherwise, the command follows that operation, and prints all of its steps.
+                    context.output.print_to_stderr("the data is already restored, so only the services are verified")
                 return
             if not self._has_replacements and known.kit_digest == self._kit.digest:
                 return

@@ -17,9 +17,10 @@ from typing import Final
 
 from swarmbus.features.recovery.core.plan_placement import list_usable_nodes
 from swarmbus.features.recovery.core.progress import Remark, SiteResult, Verification, describe_host_path
-from swarmbus.features.releases.interface.rollout import check_port_once
+from swarmbus.features.releases.interface.rollout import ReleaseChecksPart, check_port_once
 from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
 from swarmbus.kit.errors import NotFound, SwarmError
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.networking.ingress import WILDCARD, is_tls
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service, Task
@@ -81,7 +82,10 @@ class _ServiceCheck:
                 is_serving = result.is_conclusive and not result.problem
                 self.sites.append(SiteResult(service=service.name, url=url, result=str(result), is_serving=is_serving))
                 if not is_serving and not problem:
-                    self._report(f"{service.name} at {url}: {result.problem or result}", is_certain=result.is_error)
+                    hint = result.format_host_hint(address, [x.host_setting for x in load_parts(ReleaseChecksPart)])
+                    self._report(
+                        f"{service.name} at {url}: {result.problem or result}", hint, is_certain=result.is_error
+                    )
 
     def _report(self, text: str, remedy: str = "", *, is_certain: bool = True) -> None:
         name = self._service.name

@@ -252,10 +252,8 @@ def _list_hints(address: PublishedAddress, result: HttpResult, hosts: HostRules,
     if result.needs_https:
         yield f"warning: {address.service} requires HTTPS, so browsers can't open it on this port"
         yield "  hint: run `swarmctl app domain add HOST`, or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
-    if result.status == HTTPStatus.BAD_REQUEST or result.rejected_host:
-        host = address.host.removeprefix("*")  # Lists of allowed hosts write a wildcard as a leading dot.
-        settings = f" ({', '.join(hosts.settings)})" if hosts.settings else ""
-        yield f"  hint: if the application restricts host names{settings}, allow {host}"
+    if hint := result.format_host_hint(address, hosts.settings):
+        yield f"  hint: {hint}"
     if result.is_error and not is_old:
         if result.reach is Reach.REFUSED:
             yield f"  hint: check that it listens on port {address.port.target_port}; in a container, not only on 127.0.0.1"
