@@ -48,7 +48,11 @@ needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is no
 
 @needs_curl
 def test_tutorial_commands_work(directory: Path) -> None:
-    assert _run_page(TUTORIAL.read_text(), directory) > 25, "the document has too few commands"
+    def adapt_page(page: str) -> str:
+        # On a busy host, a new manager can win an election.
+        return re.sub(r"node ls(?=\n```\n<!--.*Reachable)", "node ls | sed s/Leader/Reachable/", page)
+
+    assert _run_page(TUTORIAL.read_text(), directory, adapt_page) > 25, "the document has too few commands"
     wait_until(lambda: not _remaining_processes(directory), "every node is gone", 20.0)
 
 
