@@ -47,9 +47,8 @@ def main(arguments: list[str]) -> int:
         sys.exit(str(error))
     become_subreaper()
     _handle_signals()
-    # Tests of real processes spend most of their time waiting, so those runs get more workers than cores.
-    by_file, cores = tier not in PATHS, len(os.sched_getaffinity(0))
-    workers = os.environ.get("TEST_WORKERS") or str(2 * cores + 1 if by_file and tier != "servers" else cores)
+    by_file = tier not in PATHS
+    workers = os.environ.get("TEST_WORKERS") or str(_count_workers(tier, len(os.sched_getaffinity(0))))
     distribution = ("--dist", "loadfile", "--no-loadscope-reorder") if by_file else ("--dist", "worksteal")
     named = any(option.startswith("tests/") for option in options)
     paths = [] if named else [f"tests/{path}" for path in PATHS.get(tier, ())]
@@ -73,6 +72,16 @@ def main(arguments: list[str]) -> int:
             code = _pytest(saved_seed, test) or code
     _print_line(f"{tier} took {time.monotonic() - started_at:.0f} s and {used_cpu_s():.0f} CPU seconds (seed {seed})")
     return code
+
+
+def _count_workers(tier: str, cores: int) -> int:
+    if tier == "servers":
+        return max(1, cores // 2)
+    if tier == "rest":
+        # These clusters serve traffic while their test waits. With more of them, that traffic takes most of the CPU time.
+        return cores + 1
+    # Other tests of real processes spend most of their time waiting.
+    return cores if tier in PATHS else 2 * cores + 1
 
 
 def _print_line(text: str) -> None:
