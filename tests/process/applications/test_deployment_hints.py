@@ -77,8 +77,8 @@ CASES = {
         [Step(2, r"`(swarmctl static DIRECTORY)`", 'echo "web: ${HINT/DIRECTORY/pages}" > Procfile')],
     ),
     "other-language": (
-        PAGE | {"Gemfile": "", "serve": f"#!/usr/bin/env python3\n{SCRIPT}"},
-        [Step(2, "(a `build:` and a `web:` line)", r"printf 'build: cp serve built\nweb: ./built' > Procfile")],
+        PAGE | {"Cargo.toml": "", "serve": f"#!/usr/bin/env python3\n{SCRIPT}"},
+        [Step(2, r"(build: COMMAND\s+web: COMMAND)", r"printf 'build: cp serve built\nweb: ./built' > Procfile")],
     ),
     "missing-table": (
         PAGE
