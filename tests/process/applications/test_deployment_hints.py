@@ -77,7 +77,7 @@ CASES = {
         [Step(2, r"`(swarmctl static DIRECTORY)`", 'echo "web: ${HINT/DIRECTORY/pages}" > Procfile')],
     ),
     "other-language": (
-        PAGE | {"Cargo.toml": "", "serve": f"#!/usr/bin/env python3\n{SCRIPT}"},
+        PAGE | {"Cargo.toml": "", "src/main.rs": "", "serve": f"#!/usr/bin/env python3\n{SCRIPT}"},
         [Step(2, r"(build: COMMAND\s+web: COMMAND)", r"printf 'build: cp serve built\nweb: ./built' > Procfile")],
     ),
     "missing-table": (
