@@ -169,39 +169,3 @@ def test_renamed_clone_changes_application_only_when_deploy_selects_it(
     assert "shop_web" in swarmctl("deploy --dry-run --no-resolve-image")
     swarmctl("env set --stable=0s A=1")
     assert read_variables("shop") == {"A": "1"}
-
-
-@pytest.mark.parametrize(
-    ("directory", "remote", "is_named"),
-    [
-        ("shop", "shop", True),
-        ("shop", "here/shop", True),
-        ("blog", "shop", True),
-        ("shop", "prod/shop", False),
-        ("shop", "", False),
-    ],
-)
-def test_remote_overrides_origin_only_in_its_cluster(
-    swarmctl: Swarmctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, directory: str, remote: str, is_named: bool
-) -> None:
-    monkeypatch.chdir(clone(tmp_path / "new" / directory, "fork"))
-    if remote:
-        subprocess.run(("git", "remote", "add", "swarmbus", f"swarmbus::{remote}"), check=True)
-    if is_named:
-        Path("Procfile").write_text("web: swarmctl static .\n")
-        assert 'name: "shop"' in swarmctl("deploy --print")
-    Path("stack.yaml").write_text(STACK % "shop")
-    # The application has only one version, so an accepted rollback finds no target.
-    rollbacks = {"deploy --rollback": 3, "deploy --to 9": 3}
-    for command, code in {"env ls": 0, "app info": 0, **rollbacks, "deploy --stable=0s --no-resolve-image": 0}.items():
-        output = swarmctl(command, code if is_named else 1)
-        assert ("shop is a different application" in output) != is_named
-        assert "blog" not in output
-
-
-def test_remote_does_not_let_repository_root_replace_application_of_subdirectory(swarmctl: Swarmctl) -> None:
-    Path("web").mkdir()
-    Path("stack.yaml").write_text((STACK % "shop").replace("// ", "//web "))
-    swarmctl("deploy --stable=0s --no-resolve-image")
-    subprocess.run(("git", "remote", "add", "swarmbus", "swarmbus::shop"), check=True)
-    assert "deployed from example.org/shop/web" in swarmctl("deploy --no-resolve-image", 1)

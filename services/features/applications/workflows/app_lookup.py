@@ -1,7 +1,6 @@
 """Finds a deployed application by its name, or by its source directory.
 
 Invariant: a directory never selects an application that is known to have another origin, or one of several candidates.
-A Git remote that names an application in the selected cluster overrides that application's origin.
 """
 
 from __future__ import annotations
@@ -117,11 +116,6 @@ def _select_pushed_apps(context: Context, targets: Iterable[tuple[str, str]]) ->
     return {app for cluster, app in targets if cluster in {"", context.context_name}}
 
 
-async def list_pushed_apps(context: Context, directory: Path) -> set[str]:
-    """Return the applications that the remotes at a repository's root name in the selected cluster."""
-    return _select_pushed_apps(context, await asyncio.to_thread(list_push_targets, directory))
-
-
 async def choose_deploy_name(context: Context, directory: Path) -> str:
     """Return the application to deploy instead of creating the directory's, or an empty string.
 
@@ -130,11 +124,8 @@ async def choose_deploy_name(context: Context, directory: Path) -> str:
     """
     declared, origin, _ = await asyncio.to_thread(_inspect_directory, directory)
     name, origins = declared or default_stack_name(directory), await fetch_app_origins(context)
-    pushed = await list_pushed_apps(context, directory)
-    is_own = name in pushed or (
-        name in origins and not await asyncio.to_thread(is_different_app, origins[name], origin)
-    )
-    if len(pushed) == 1 and not declared and not is_own:
+    pushed = _select_pushed_apps(context, await asyncio.to_thread(list_push_targets, directory))
+    if len(pushed) == 1 and not declared and name not in {*origins, *pushed}:
         context.output.print_to_stderr(f"using application {min(pushed)}, which this repository pushes to")
         return min(pushed)
     if not name or name in origins or not (related := await list_related_apps(context, origins, origin)):

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.detection.procfile import collect_command_warnings
 from swarmbus.features.applications.detection.production_checks import warn_about_missing_services
-from swarmbus.features.applications.workflows.app_lookup import list_pushed_apps
 from swarmbus.features.applications.workflows.checks.migration_check import list_migration_warnings
 from swarmbus.features.applications.workflows.data.persistent_paths import (
     add_persistent_paths,
@@ -33,7 +32,6 @@ from swarmbus.features.applications.workflows.source.app_source import (
     AppOrigin,
     compute_version_name,
     detect_app_origin,
-    find_subdirectory,
     format_origin,
     is_different_app,
     is_same_app,
@@ -144,10 +142,8 @@ async def _load_and_report(
     """Return an application and its warnings. The new ones are printed, also before an error, which they may explain."""
     warnings: list[str] = []
     reporter = CallbackReporter(lambda event: warnings.append(event.message))
-    reporting = Context(context.client, reporter, context.clock, context.ssh_targets)
-    reporting.context_name = context.context_name
     try:
-        return await load(reporting), warnings
+        return await load(Context(context.client, reporter, context.clock, context.ssh_targets)), warnings
     finally:
         for warning in (each for each in dict.fromkeys(warnings) if each not in printed):
             context.output.print_to_stderr(warning)
@@ -188,10 +184,7 @@ async def load_app(
         raise InvalidArgument.at("--env-file", "only applies to a stack file", hint=hint)
     file = replace(file, used_variables=found.used_variables)
     existing = await list_stack_services(context, file.name)
-    has_remote = not checkout and file.name in await list_pushed_apps(context, directory)
-    file = await asyncio.to_thread(
-        _with_origin_labels, directory, file, existing, checkout, replaces=options.take_over, has_remote=has_remote
-    )
+    file = await asyncio.to_thread(_with_origin_labels, directory, file, existing, checkout, replaces=options.take_over)
     own = _list_variable_names(file)
     file = await apply_app_manifest(context, directory, file, existing, has_stack_file=not found.programs)
     missing = warn_about_missing_services(directory, found.programs) if found.programs else ()
@@ -220,23 +213,14 @@ def _list_variable_names(file: StackFile) -> frozenset[str]:
 
 
 def _with_origin_labels(
-    directory: Path,
-    file: StackFile,
-    existing: Sequence[Service],
-    checkout: Checkout | None,
-    *,
-    replaces: bool,
-    has_remote: bool,
+    directory: Path, file: StackFile, existing: Sequence[Service], checkout: Checkout | None, *, replaces: bool
 ) -> StackFile:
     """Return the stack with origin labels on its services.
 
     Raises FailedPrecondition if the deployment would overwrite a different application that has the same name.
-    ``has_remote`` is whether a Git remote of the directory names the application.
     """
     origin, known = checkout.origin if checkout else detect_app_origin(directory), _find_origin_label(existing)
-    # The root of a repository must not replace an application that is in one of its subdirectories.
-    is_named = has_remote and bool(known) and not find_subdirectory(known, origin)
-    if not replaces and not is_named and not (checkout and checkout.is_same_app):
+    if not replaces and not (checkout and checkout.is_same_app):
         is_disjoint = {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing)
         if existing and is_disjoint and not is_same_app(known, origin):
             others = ", ".join(sorted(each.name.removeprefix(f"{file.name}_") for each in existing)[:_LISTED_MAX])
@@ -340,7 +324,7 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
     existing = await list_stack_services(context, name)
     if not existing:
         raise NotFound(f"application {name!r} not found in the cluster")
-    known = "" if options.name or name in await list_pushed_apps(context, directory) else _find_origin_label(existing)
+    known = "" if options.name else _find_origin_label(existing)
     if known != "" and await asyncio.to_thread(lambda: is_different_app(known, detect_app_origin(directory))):
         other = FailedPrecondition(f"{name} is a different application, deployed from {format_origin(known)}")
         other.add_note(f"to roll back that application, use --name {name}")
