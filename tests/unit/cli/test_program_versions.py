@@ -88,10 +88,13 @@ def test_label_that_identifies_application_is_kept_across_versions() -> None:
     assert build_version_labels(spec, image(2))[PROGRAM] == "example.org/ana/shop"
 
 
-def test_release_source_has_image_version_unless_commit_is_clean() -> None:
+def test_release_source_has_image_version_if_only_timestamp_differs() -> None:
     app = SourceDeploySettings("Procfile at 20261222-071200", lambda _: ())
     tags = ["20261222-071245.3f2a91c0"]
     assert app.format_source(tags) == "Procfile at 20261222-071245"
-    assert app._replace(commit="abc", is_dirty=True).format_source(tags) == "Procfile at 20261222-071245"
+    dirty = app._replace(source="Procfile at abc-20261222-071200", commit="abc", is_dirty=True)
+    assert dirty.format_source(["abc-20261222-071245.3f2a91c0"]) == "Procfile at abc-20261222-071245"
+    for reused in ("abc.3f2a91c0", "def-20261221-090000.3f2a91c0"):
+        assert dirty.format_source([reused]) == dirty.source
     assert app._replace(source="Procfile at abc", commit="abc").format_source(tags) == "Procfile at abc"
     assert app.format_source([]) == app.format_source([*tags, "other.99999999"]) == app.source

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
@@ -86,6 +87,8 @@ RECONNECT_S: Final = 60.0
 RECONNECT_PAUSE_S: Final = 0.5
 _WATCHED_STATES: Final = frozenset({ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK})
 
+_TIMESTAMP = re.compile(r"\d{8}-\d{6}$")
+
 
 class SourceDeploySettings(NamedTuple):
     """The extra settings for a stack that is deployed from its source directory.
@@ -106,11 +109,12 @@ class SourceDeploySettings(NamedTuple):
     """The notices from before the build, which the next deployment omits."""
 
     def format_source(self, tags: Iterable[str]) -> str:
-        """Return ``source`` with the version in the images' tags instead of its timestamp. A clean commit stays."""
+        """Return ``source`` with the version in the images' tags if the two differ only in the timestamp."""
+        file, _, own = self.source.rpartition(" at ")
         versions = set(map(parse_tag_version, tags))
-        if len(versions) != 1 or (self.commit and not self.is_dirty):
+        if len(versions) != 1 or _TIMESTAMP.sub("", min(versions)) != _TIMESTAMP.sub("", own):
             return self.source
-        return f"{self.source.rsplit(' at ', 1)[0]} at {versions.pop()}"
+        return f"{file} at {min(versions)}"
 
 
 class _EventReplay:
