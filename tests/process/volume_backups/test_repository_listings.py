@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 from pathlib import Path
 from tempfile import mkdtemp
@@ -12,6 +13,7 @@ import pytest
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.programs.restic import STALL_S, ResticRepository
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
+from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.storage.volume_copies import CACHE
 from tests.support.hosts.ports import free_port
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
@@ -72,10 +74,18 @@ def test_sftp_listing_accepts_pasted_key_and_reports_cause_of_failure(tmp_path: 
     assert read_listing(key).failure is ListingFailure.UNREACHABLE
 
 
-def test_sftp_listing_is_repeated_when_message_of_ssh_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "ssh").write_text(f"#!/bin/sh\necho >>{tmp_path}/attempts\nhead -c 1 >/dev/null\nexit 255\n")
-    (tmp_path / "ssh").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    listing = build_repository(tmp_path, "sftp://root@127.0.0.1:1/backups", {}).read_listing()
-    assert listing.failure is ListingFailure.UNREACHABLE
-    assert (tmp_path / "attempts").read_text().count("\n") == 3
+@pytest.mark.skipif(bool(MISSING), reason=MISSING)
+def test_sftp_failure_has_cause_when_restic_forwards_no_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with SshMachine(tmp_path / "nas", "nas") as nas:
+        (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} "$@" 2>/dev/null\n')
+        (tmp_path / "ssh").chmod(0o755)
+        monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+        where = f"sftp://root@127.0.0.1:{nas.port}{tmp_path}/backups"
+        repository = build_repository(tmp_path, where, {"SSH_KEY": (nas.directory / "host").read_text()})
+        assert repository.read_listing().failure is ListingFailure.REJECTED_CREDENTIALS
+        for operation in (repository.open, repository.probe, repository.list_all_snapshots):
+            with pytest.raises(Unavailable, match="Permission denied"):
+                operation()
+    assert not list(tmp_path.rglob("ssh-*"))

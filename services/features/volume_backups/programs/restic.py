@@ -28,7 +28,7 @@ import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import IO, Final
 
 import msgspec
@@ -64,7 +64,6 @@ from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, write
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 _CERTIFICATE_DIRECTORIES: Final = ("/etc/ssl/certs", "/etc/pki/tls/certs")
-_SSH_ATTEMPTS_MAX: Final = 3
 SSH_KEY: Final = "SSH_KEY"
 KNOWN_HOSTS: Final = "SSH_KNOWN_HOSTS"
 CHECK_SAMPLE_SIZE: Final = "5%"
@@ -159,7 +158,7 @@ class ResticRepository:
         self._where = where
         self._cache = Path(environment[volume_copies.CACHE])
         make_directory(self._cache)
-        self._options: tuple[str, ...] = ()
+        self._ssh_arguments: list[str] = []
         self._environment = {
             **environment,
             **{path.name: path.read_text().strip() for path in self._secrets.glob("*") if path.name.isupper()},
@@ -199,7 +198,7 @@ class ResticRepository:
             password = (self._secrets / records.BACKUP_SERVER_SECRET).read_text().strip()
             return f"rest:http://{records.BACKUP_SERVER_USER}:{password}@{LOOPBACK}:{port}/{self.directory_name}/"
         if isinstance(destination, SftpDestination):
-            self._options = ("-o", f"sftp.command={self._build_ssh_command(destination)}")
+            self._ssh_arguments = self._build_ssh_arguments(destination)
         else:
             destination = self._resolve_s3(destination)
         return format_restic_repository(destination, self.directory_name)
@@ -221,20 +220,20 @@ class ResticRepository:
     def open_bookmarks(self, directory: Path) -> BookmarkStore:
         return BookmarkStore(directory, self._cache)
 
-    def _build_ssh_command(self, destination: SftpDestination) -> str:
-        """Return the ssh command for an SFTP server.
+    def _build_ssh_arguments(self, destination: SftpDestination) -> list[str]:
+        """Return the arguments of ssh for an SFTP server.
 
         Unless a known hosts file is provided, the server's host key is trusted on first use.
         """
         given, own = self._secrets / KNOWN_HOSTS, self._cache / "known_hosts"
         known = (given, "yes") if given.exists() else (own, "accept-new")
-        arguments = ["ssh", "-o", "BatchMode=yes", "-o", f"UserKnownHostsFile={known[0]}"]
+        arguments = ["-o", "BatchMode=yes", "-o", f"UserKnownHostsFile={known[0]}"]
         arguments += ["-o", f"StrictHostKeyChecking={known[1]}", "-o", "ServerAliveInterval=30"]
         arguments += ["-o", f"ConnectTimeout={round(STALL_S)}"]
         if (self._secrets / SSH_KEY).exists():
             arguments += ["-i", self._prepare_ssh_key(), "-o", "IdentitiesOnly=yes"]
         login = f"{destination.user}@{destination.host}" if destination.user else destination.host
-        return shlex.join([*arguments, "-p", str(destination.port), login, "-s", "sftp"])
+        return [*arguments, "-p", str(destination.port), login, "-s", "sftp"]
 
     def _prepare_ssh_key(self) -> str:
         """Return a path to the private key. ssh rejects a file with CRLF, without a final newline, or that others can read."""
@@ -254,9 +253,18 @@ class ResticRepository:
         values = [(path.name, path.read_bytes()) for path in sorted(self._secrets.glob("*")) if path.is_file()]
         return hashlib.sha256(msgspec.json.encode((values, self.own_tag, self._extra_tags))).hexdigest()
 
-    def _build_command(self, arguments: Sequence[str]) -> tuple[str, ...]:
+    def _build_command(self, arguments: Sequence[str], *ssh_options: str) -> tuple[str, ...]:
         unlocked = ("--no-lock",) if self.is_cluster and arguments[0] in _READ_COMMANDS else ()
-        return (self._restic, *self._options, *unlocked, *arguments)
+        ssh = shlex.join(("ssh", *ssh_options, *self._ssh_arguments))
+        options = ("-o", f"sftp.command={ssh}") if self._ssh_arguments else ()
+        return (self._restic, *options, *unlocked, *arguments)
+
+    def _start(self, arguments: Sequence[str], directory: Path | None = None) -> ResticProcess:
+        if not self._ssh_arguments:
+            return ResticProcess(self._build_command(arguments), self._environment, directory)
+        # restic can exit before it has forwarded the reason that ssh failed, so ssh writes to a file.
+        log = NamedTemporaryFile("r", errors="replace", prefix="ssh-", dir=self._cache)  # noqa: SIM115
+        return ResticProcess(self._build_command(arguments, "-E", log.name), self._environment, directory, log)
 
     def run(self, *arguments: str, directory: Path | None = None) -> str:
         """Run restic and return its output; raises Unavailable or FailedPrecondition with the cause."""
@@ -290,7 +298,7 @@ class ResticRepository:
             return self._responds(limit_s)
 
         def run_once() -> ResticProcess:
-            process = ResticProcess(self._build_command(arguments), self._environment, directory)
+            process = self._start(arguments, directory)
             process.wait(limit_s, may_continue)
             return process
 
@@ -329,7 +337,7 @@ class ResticRepository:
         return not self._run_with_timeout(limit_s, "cat", "config", "--no-lock", "-q").code
 
     def _run_with_timeout(self, limit_s: float, *arguments: str) -> ResticProcess:
-        process = ResticProcess(self._build_command(arguments), self._environment, None)
+        process = self._start(arguments)
         process.wait(limit_s, lambda _: False)
         return process
 
@@ -387,21 +395,15 @@ class ResticRepository:
 
     def read_listing(self) -> Listing:
         """Return the complete backups, or the cause of a failure. Writes nothing, and doesn't wait for an outage to end."""
-        process, attempts = self._run_listing(), 1
-        while process.code and process.lacks_ssh_message and attempts < _SSH_ATTEMPTS_MAX:
-            process, attempts = self._run_listing(), attempts + 1
+        process = self._start((*_LIST, "--no-lock"))
+        limit_s = min(self._stall_s, PROBE_STALL_S)
+        process.wait(limit_s, lambda _: not process.is_retrying and self._responds(limit_s))
         if process.code:
             return Listing(
                 failure=process.classify_listing_failure(), message=str(self._explain_failure_to_open(process))
             )
         listing = self._parse_listing(process)
         return Listing(snapshots=tuple(listing.backups), is_partial=listing.is_partial)
-
-    def _run_listing(self) -> ResticProcess:
-        process = ResticProcess(self._build_command((*_LIST, "--no-lock")), self._environment, None)
-        limit_s = min(self._stall_s, PROBE_STALL_S)
-        process.wait(limit_s, lambda _: not process.is_retrying and self._responds(limit_s))
-        return process
 
     def is_snapshot_empty(self, snapshot: Snapshot) -> bool:
         statistics = parse_json_line(self.run("stats", "--json", "-q", snapshot.id))

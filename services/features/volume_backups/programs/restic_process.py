@@ -66,8 +66,15 @@ _PASSWORD: Final = re.compile(r"(?<=://)[^/@\s]*:[^/@\s]*@")
 class ResticProcess:
     """A running or finished restic command."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], directory: Path | None) -> None:
-        """Start the command; raises FailedPrecondition if restic isn't installed."""
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        directory: Path | None,
+        ssh_log: IO[str] | None = None,
+    ) -> None:
+        """Start the command; raises FailedPrecondition if restic isn't installed. ``wait`` reads and closes ``ssh_log``."""
+        self._ssh_log = ssh_log
         try:
             self._process = subprocess.Popen(
                 command,
@@ -126,6 +133,9 @@ class ResticProcess:
                 self._process.wait()
             for reader in self._readers:
                 reader.join()
+            if self._ssh_log:
+                with self._ssh_log as log:
+                    self.errors[:0] = [_SSH_PREFIX + line.rstrip() for line in log]
 
     @property
     def code(self) -> int:
@@ -151,12 +161,6 @@ class ResticProcess:
         """Whether the destination responded that it has no such repository."""
         # S3 also reports an unknown access key with "does not exist".
         return any(_MISSING.search(line) and not _REJECTED_LOGIN.search(line) for line in self.errors)
-
-    @property
-    def lacks_ssh_message(self) -> bool:
-        """Whether restic exited before it forwarded the reason that ssh failed."""
-        lines = list(self.errors)
-        return any("sftp session" in each for each in lines) and _explain_ssh_failure(lines) == [_UNKNOWN_SSH_FAILURE]
 
     def classify_listing_failure(self) -> ListingFailure:
         if self.is_repository_missing:
@@ -241,7 +245,7 @@ class ResticProcess:
 
 
 def _explain_ssh_failure(lines: list[str]) -> list[str]:
-    """Prefer the messages of ssh. restic only reports a closed pipe, and can exit before it has forwarded them."""
+    """Prefer the messages of ssh, because restic only reports a closed pipe."""
     if any(map(_INVALID_SSH_KEY.search, lines)):
         return ["SSH_KEY is not a valid private key"]
     own = [x.removeprefix(_SSH_PREFIX) for x in lines if x.startswith(_SSH_PREFIX) and "Permanently added" not in x]
