@@ -176,7 +176,8 @@ def test_team_with_one_admin_runs_application(tmp_path: Path) -> None:
             change_code_and_settings(teammate, job, curl, url)
             inspect_application(teammate, curl, url)
             owner.commit("v1", "v2.1", "Show a minor version")
-            assert len(owner.run("deploy").splitlines()) <= ROUTINE_LINES_MAX
+            # The release job still has the image of the failed version, so its change takes a separate line.
+            assert len(owner.run("deploy").splitlines()) <= ROUTINE_LINES_MAX + 1
             with pebble(tmp_path, host=hosts.address(LAPTOP), resolve_to=hosts.address(0), wrapper=curl[:-1]) as acme:
                 owner.run(f"cluster update --acme-directory {acme.directory}")
                 add_domain(cluster, acme, teammate, curl)
