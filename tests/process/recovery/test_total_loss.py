@@ -107,11 +107,11 @@ class Computer:
         return done.stdout
 
     def wait_for_copies(self, since: dict[str, float]) -> dict[str, float]:
-        """Wait until every item has a copy, and these items have one of at least these times. Returns all times."""
+        """Wait until every copy is current, and these items have one of at least these times. Returns all times."""
 
         def read_times() -> dict[str, float]:
             items = json.loads(self.swarmctl("backup status --json", may_fail=True))["items"]
-            times = {each["name"]: each["as_of"] or 0.0 for each in items}
+            times = {f"{x['kind']} {x['name']}": 0.0 if x["is_copying"] else x["as_of"] or 0.0 for x in items}
             return times if all(times.values()) and all(times.get(x, 0) >= at for x, at in since.items()) else {}
 
         return wait_until(read_times, lambda: self.swarmctl("backup status", may_fail=True), 240)
@@ -135,7 +135,6 @@ def deploy_workloads(owner: Computer, bucket: str) -> None:
     shutil.copy(ROOT / "tests/reference/shop/shop.py", source)
     (source / "stack.yaml").write_text(SHOP)
     owner.swarmctl("deploy", cwd=source)
-    owner.swarmctl("user create olga --role viewer --output olga.credential")
 
 
 def run_and_destroy_cluster(directory: Path, hosts: EngineHosts, bucket: str) -> tuple[str, dict[int, float]]:
@@ -151,9 +150,12 @@ def run_and_destroy_cluster(directory: Path, hosts: EngineHosts, bucket: str) ->
         owner.swarmctl(f"cluster update --acme-directory {acme.directory} --acme-contact owner@example.org")
         deploy_workloads(owner, bucket)
         page = wait_until(lambda: request(curl, f"https://{SITE}/"), "the site has its certificate", 60)
+    changed_at = time.time()
+    owner.swarmctl("user create olga --role viewer --output olga.credential")
     with submit_orders(curl, f"https://{SITE}") as orders:
         wait_until(lambda: len(orders) >= 10, "the first orders")
-        copied_at = owner.wait_for_copies({"shop_db": time.time()})["shop_db"]
+        since = {"state cluster": changed_at, "database shop_db": time.time()}
+        copied_at = owner.wait_for_copies(since)["database shop_db"]
         owner.swarmctl("backup status")
         for number in range(LAPTOP):
             cables.disconnect(number)
@@ -186,7 +188,7 @@ def recover(directory: Path, cables: BridgedHosts, page: str, orders: dict[int, 
         heir.swarmctl("exec photos_web -- sh -c 'echo sunrise >>/data/photo'")
         assert request(curl, f"http://{address}:8081/photo") == "sunset\nsunrise\n"
         assert "olga" in heir.swarmctl("user ls")
-        heir.wait_for_copies({"shop_db": written_at})
+        heir.wait_for_copies({"database shop_db": written_at})
         assert "no issues" in heir.swarmctl("why")
 
 
