@@ -11,7 +11,7 @@ import random
 from collections import defaultdict
 
 import msgspec
-from hypothesis import given, note, settings
+from hypothesis import example, given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.restart import STOP_WAIT_S
@@ -188,6 +188,7 @@ def may_be_running(task: Task) -> bool:
 
 @settings(max_examples=60)
 @given(seed=st.integers(0, 2**32))
+@example(seed=993744)  # The old version gets another task while an update's task is staged.
 def test_replacement_task_starts_only_after_old_task_stops_and_restart_delay_passes(seed: int) -> None:
     note(f"seed {seed}")
     scenario = Scenario(seed)

@@ -193,12 +193,16 @@ def find_predecessor(tasks: Sequence[Task], task: Task) -> Task | None:
     """Return the task that determines a task's restart delay. ``tasks`` are those of its slot, oldest first.
 
     Tasks of other versions that never ran are skipped, because an update creates them between a task and its restart.
+    So are those that finished first, because the old version can restart while an update's task is staged.
     """
-    found = None
+    found, finished_at = None, 0.0
     for other in tasks:
         if other.id == task.id:
             break
-        if other.spec_version == task.spec_version or has_run(other):
+        if other.spec_version == task.spec_version:
+            found = other
+            finished_at = get_task_finish_time(other) if has_run(other) and other.status.state.terminal else 0.0
+        elif has_run(other) and get_task_finish_time(other) >= finished_at:
             found = other
     return found
 
