@@ -202,7 +202,7 @@ def find_predecessor(tasks: Sequence[Task], task: Task) -> Task | None:
         if other.spec_version == task.spec_version:
             found = other
             finished_at = get_task_finish_time(other) if has_run(other) and other.status.state.terminal else 0.0
-        elif has_run(other) and get_task_finish_time(other) >= finished_at:
+        elif has_run(other) and not (other.status.state.terminal and get_task_finish_time(other) < finished_at):
             found = other
     return found
 
