@@ -88,4 +88,3 @@ def test_sftp_failure_has_cause_when_restic_forwards_no_message(
         for operation in (repository.open, repository.probe, repository.list_all_snapshots):
             with pytest.raises(Unavailable, match="Permission denied"):
                 operation()
-    assert not list(tmp_path.rglob("ssh-*"))

@@ -28,7 +28,7 @@ import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from tempfile import NamedTemporaryFile, TemporaryDirectory
+from tempfile import TemporaryDirectory
 from typing import IO, Final
 
 import msgspec
@@ -246,7 +246,7 @@ class ResticRepository:
         weakref.finalize(self, os.close, descriptor)
         os.fchmod(descriptor, 0o600)
         os.write(descriptor, key)
-        return f"{Path('/proc/self').resolve()}/fd/{descriptor}"
+        return _format_descriptor_path(descriptor)
 
     def fingerprint_settings(self) -> str:
         """Return a hash of the key, the credentials, and the tags."""
@@ -262,9 +262,10 @@ class ResticRepository:
     def _start(self, arguments: Sequence[str], directory: Path | None = None) -> ResticProcess:
         if not self._ssh_arguments:
             return ResticProcess(self._build_command(arguments), self._environment, directory)
-        # restic can exit before it has forwarded the reason that ssh failed, so ssh writes to a file.
-        log = NamedTemporaryFile("r", errors="replace", prefix="ssh-", dir=self._cache)  # noqa: SIM115
-        return ResticProcess(self._build_command(arguments, "-E", log.name), self._environment, directory, log)
+        # restic can exit before it has forwarded the reason that ssh failed, so ssh writes to a file in memory.
+        log = os.fdopen(memfd_create("ssh-log"), errors="replace")
+        command = self._build_command(arguments, "-E", _format_descriptor_path(log.fileno()))
+        return ResticProcess(command, self._environment, directory, log)
 
     def run(self, *arguments: str, directory: Path | None = None) -> str:
         """Run restic and return its output; raises Unavailable or FailedPrecondition with the cause."""
@@ -542,6 +543,11 @@ class ResticRepository:
                 self.delete_snapshots(self.list_all_snapshots().damage_markers)
         if process.code:
             raise DataLoss(f"the backup repository is damaged: {process.summarize_errors()}")
+
+
+def _format_descriptor_path(descriptor: int) -> str:
+    """Return a path at which ssh can open a file of this process. ssh closes the descriptors that it inherits."""
+    return f"{Path('/proc/self').resolve()}/fd/{descriptor}"
 
 
 def _is_known_host(name: str) -> bool:

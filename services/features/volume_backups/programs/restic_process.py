@@ -135,7 +135,7 @@ class ResticProcess:
                 reader.join()
             if self._ssh_log:
                 with self._ssh_log as log:
-                    self.errors[:0] = [_SSH_PREFIX + line.rstrip() for line in log]
+                    self.errors += [_SSH_PREFIX + line.rstrip() for line in log]
 
     @property
     def code(self) -> int:
