@@ -39,6 +39,7 @@ REBOOT = 133
 """The exit code with which a container requests a reboot."""
 
 READY = "swarmctl node ls | grep Ready"
+MAIN_PID = "$(systemctl show --property MainPID --value swarmbus)"
 WAIT_FOR_SERVICE = "until swarmctl service ls | grep 2/2 && curl -fs 127.0.0.1:8080 >/dev/null; do sleep 0.2; done"
 TASKS = "pgrep -fx 'python3 -m http.server [0-9]+'"
 UNTOUCHED = f"{TASKS} | diff before -"
@@ -60,8 +61,9 @@ BEFORE = {
     f" --limit-cpu 0.5 --driver process -- python3 -m http.server '{{{{.Task.Port}}}}' && {WAIT_FOR_SERVICE} && {TASKS} > before",
     "the kernel holds its limits": LIMITED,
     "its tasks survive a restart of the node": f"systemctl restart swarmbus && {READY} && {WAIT_FOR_SERVICE} && {UNTOUCHED}",
-    "they survive a node that was killed": "systemctl kill --kill-who=main -s KILL swarmbus"
-    f" && until systemctl is-active swarmbus; do sleep 0.2; done && {READY} && {WAIT_FOR_SERVICE} && {UNTOUCHED}",
+    "they survive a node that was killed": f"old={MAIN_PID} && systemctl kill --kill-who=main -s KILL swarmbus"
+    f" && until [ {MAIN_PID} != $old ] && systemctl is-active swarmbus; do sleep 0.2; done"
+    f" && {READY} && {WAIT_FOR_SERVICE} && {UNTOUCHED}",
     "they survive an upgrade": f"apt-get install -qqy --reinstall {TRIAL_DIR}/*.deb && systemctl restart swarmbus"
     f" && {READY} && {WAIT_FOR_SERVICE} && {UNTOUCHED}",
     "a locked manager starts, says what it waits for, and takes its key": "swarmctl cluster update --autolock"
@@ -95,7 +97,7 @@ def run_in_container() -> None:
         done = subprocess.run(
             arguments, cwd=TRIAL_DIR, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
         )
-        print_line(f"{ {0: 'so', NOT_TRIED: 'not tried'}.get(done.returncode, 'NOT SO') }: {check}")
+        print_line(f"{ {0: 'passed', NOT_TRIED: 'skipped'}.get(done.returncode, 'FAILED') }: {check}")
         if done.returncode not in {0, NOT_TRIED}:
             log = subprocess.run(["journalctl", "-qn50", "-u", "swarmbus"], capture_output=True, text=True, check=False)
             print_line(f"{command}\n{done.stdout}\n{log.stdout}\n{ENDED} {done.returncode}")
