@@ -19,7 +19,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import PortStatus, Task
 from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import EndpointSpec, IngressConfig, PortConfig, UpdateConfig
-from swarmbus.kit.model.states import NodeState, Protocol, TaskState
+from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateOrder
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op
@@ -132,6 +132,14 @@ def test_minimum_drain_applies_to_sleep_and_canary_releases_only(
     cluster = BusyCluster(update=UpdateConfig(canary=steps))
     cluster.stop_task(reason)
     assert cluster.is_released_after(1) is not is_drained
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_start_first_update_waits_briefly_for_requests_in_flight(is_finished: bool) -> None:
+    cluster = BusyCluster(update=UpdateConfig(order=UpdateOrder.START_FIRST))
+    cluster.stop_task("")
+    assert not cluster.is_released_after(1)
+    assert cluster.is_released_after(0, requests=0) if is_finished else cluster.is_released_after(1)
 
 
 def test_udp_flows_do_not_delay_scaling_in() -> None:

@@ -35,7 +35,7 @@ from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.states import TaskState, UpdateOrder
 
 ACK_TIMEOUT_S = 3.0
 LEADER_DISCOVERY_S = 10.0
@@ -45,6 +45,12 @@ A busy node takes several seconds to find the new leader. Until then, its gatewa
 table.
 """
 MINIMUM_DRAIN_S = 30.0
+START_FIRST_DRAIN_S = 2.0
+"""The minimum for a start-first service's other stops, such as in an update.
+
+On its stop signal, a server such as gunicorn resets the connections that it hasn't accepted yet. The time is short,
+because an idle TCP connection uses all of it.
+"""
 NO_EPOCH = -1
 
 
@@ -57,7 +63,9 @@ def get_minimum_drain_s(service: Service | None, task: Task) -> float:
         return 0.0
     is_scaled_in = task.desired_state is TaskState.REMOVE or task.reason == IDLE_REASON
     is_released_by_canary = task.reason == CANARY_ENDED_REASON or bool(service.spec.update.canary)
-    return MINIMUM_DRAIN_S if is_scaled_in or is_released_by_canary or task.reason == DRAINED_REASON else 0.0
+    if is_scaled_in or is_released_by_canary or task.reason == DRAINED_REASON:
+        return MINIMUM_DRAIN_S
+    return START_FIRST_DRAIN_S if service.spec.update.order is UpdateOrder.START_FIRST else 0.0
 
 
 def cancels_minimum_drain(old: Service, new: Service | None) -> bool:
