@@ -16,10 +16,18 @@ from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.messages.routes import AckRoutes, WatchRoutes
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import PortStatus, Task
+from swarmbus.kit.model.objects import PortStatus, Task, UpdateStatus
 from swarmbus.kit.model.scaling_specs import CanaryStep
-from swarmbus.kit.model.specs import EndpointSpec, IngressConfig, PortConfig, UpdateConfig
-from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateOrder
+from swarmbus.kit.model.specs import (
+    ContainerSpec,
+    EndpointSpec,
+    IngressConfig,
+    Mount,
+    PortConfig,
+    TaskSpec,
+    UpdateConfig,
+)
+from swarmbus.kit.model.states import MountType, NodeState, Protocol, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op
@@ -126,7 +134,7 @@ def test_new_leader_continues_drain_of_scaled_in_task() -> None:
     [(IDLE_REASON, (), True), (CANARY_ENDED_REASON, (), True), ("", (CanaryStep(percent=5),), True), ("", (), False)],
     ids=["idle", "canary task", "stable task", "rolling update"],
 )
-def test_minimum_drain_applies_to_sleep_and_canary_releases_only(
+def test_minimum_drain_of_stop_first_service_applies_to_sleep_and_canary_releases(
     reason: str, steps: tuple[CanaryStep, ...], is_drained: bool
 ) -> None:
     cluster = BusyCluster(update=UpdateConfig(canary=steps))
@@ -140,6 +148,24 @@ def test_start_first_update_waits_briefly_for_requests_in_flight(is_finished: bo
     cluster.stop_task("")
     assert not cluster.is_released_after(1)
     assert cluster.is_released_after(0, requests=0) if is_finished else cluster.is_released_after(1)
+
+
+@pytest.mark.parametrize(("setting", "is_drained"), [("update", False), ("rollback", True)])
+def test_rollback_waits_only_if_its_own_order_is_start_first(setting: str, is_drained: bool) -> None:
+    cluster = BusyCluster(**{setting: UpdateConfig(order=UpdateOrder.START_FIRST)})
+    service = cluster.swarm.state.services[cluster.task.service_id]
+    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED)
+    cluster.swarm.write(build_update_op(replace(service, update_status=status)))
+    cluster.stop_task("")
+    assert cluster.is_released_after(1) is not is_drained
+
+
+def test_start_first_setting_does_not_prolong_outage_of_database() -> None:
+    volume = Mount(type=MountType.VOLUME, source="data", target="/var/lib/postgresql/data")
+    task = TaskSpec(driver="fake", container=ContainerSpec(image="postgres:17", mounts=(volume,)))
+    cluster = BusyCluster(task=task, update=UpdateConfig(order=UpdateOrder.START_FIRST))
+    cluster.stop_task("")
+    assert cluster.is_released_after(0)
 
 
 def test_udp_flows_do_not_delay_scaling_in() -> None:

@@ -29,13 +29,15 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.pacing import ACKS_PER_S, RECONNECTS_PER_S
+from swarmbus.dispatcher.core.local_volumes.affinity import starts_first
+from swarmbus.dispatcher.core.orchestrator.update_progress import get_active_update_config
 from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, DRAINED_REASON, IDLE_REASON
 from swarmbus.kit.messages.routes import PROBLEMS_MAX, AckRoutes, PortProblem
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import TaskState, UpdateOrder
+from swarmbus.kit.model.states import TaskState
 
 ACK_TIMEOUT_S = 3.0
 LEADER_DISCOVERY_S = 10.0
@@ -65,7 +67,7 @@ def get_minimum_drain_s(service: Service | None, task: Task) -> float:
     is_released_by_canary = task.reason == CANARY_ENDED_REASON or bool(service.spec.update.canary)
     if is_scaled_in or is_released_by_canary or task.reason == DRAINED_REASON:
         return MINIMUM_DRAIN_S
-    return START_FIRST_DRAIN_S if service.spec.update.order is UpdateOrder.START_FIRST else 0.0
+    return START_FIRST_DRAIN_S if starts_first(service.spec, get_active_update_config(service)) else 0.0
 
 
 def cancels_minimum_drain(old: Service, new: Service | None) -> bool:
