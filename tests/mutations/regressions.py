@@ -229,6 +229,13 @@ REGRESSIONS = (
         "    while linked := [slot for slot, needed in needs.items() if volume.id in needed]:\n        for service_id, slot in linked:\n            needs.pop((service_id, slot))\n",
         "unit/volume_moves/test_volume_move_groups.py::test_volumes_of_one_task_are_pinned_to_destination_together",
     ),
+    _regression(
+        "services/dispatcher/core/local_volumes/problems.py",
+        "the remedy is to move a volume that was never created",
+        "            _suggest_unreported_volume_fix(view, service, volumes)\n",
+        "            NO_REMEDY\n",
+        "sim/test_volume_pin.py::test_printed_remedy_starts_task_whose_volume_is_pinned_elsewhere_but_was_never_created",
+    ),
     # -- the simulator itself
     _regression(
         "tests/sim/node.py",

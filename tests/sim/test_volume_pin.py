@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
+import pytest
+
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.kit.model.states import TaskState
-from tests.sim.run import play
+from tests.sim import volume_workload
+from tests.sim.run import assert_passed, play
 from tests.sim.seed_kinds import VOLUME_SEEDS_START
-from tests.sim.volume_workload import VolumeWorkload
+from tests.sim.volume_workload import Database, VolumeWorkload
 from tests.sim.world import World
 
 STARTS_WITHIN_S = 20.0
@@ -34,3 +39,46 @@ def test_task_waiting_for_restart_starts_on_newly_pinned_copy() -> None:
         assert {writer.host.node.node_id for writer in data.list_writers(volume)} == {first}
 
     assert play(VOLUME_SEEDS_START + 28, story=story).why == ""
+
+
+@pytest.mark.parametrize(
+    ("volume", "has_copy", "choice"),
+    [
+        ("wal", True, "pin"),
+        ("wal", True, "mv"),
+        ("tables", False, "pin"),
+        ("wal", False, "pin"),
+    ],
+)
+def test_printed_remedy_starts_task_whose_volume_is_pinned_elsewhere_but_was_never_created(
+    volume, has_copy, choice, monkeypatch
+) -> None:
+    monkeypatch.setattr(volume_workload, "LAYOUTS", [(Database("pair", ("tables", "wal")),), (), ()])
+
+    async def story(world: World) -> None:
+        workload = VolumeWorkload(world)
+        await world.boot()
+        await workload.prepare()
+        data, state = workload.data, world.reference.state
+        nodes, first = {node.name: node.id for node in state.nodes.values()}, data.pins[volume].node_id
+        assert await workload.pin(volume, min(set(state.nodes) - {first}), force=True)
+        data.find_host(first).kill_all()
+        await asyncio.sleep(STARTS_WITHIN_S)
+        assert has_copy or await workload.abandon(volume, first)
+        assert not await workload.move(volume, first)
+        assert any("the copy failed" in line and "`swarmctl volume pin`" in line for line in world.trace.lines)
+        assert not data.list_writers(volume)
+
+        [problem] = (each for each in find_volume_problems(state) if each.service == "pair")
+        assert f"volume mv {volume}" not in problem.remedy
+        assert "volume restore" not in problem.remedy
+        assert ("--force" in problem.remedy) != has_copy
+        words = re.search(f"`swarmctl volume {choice} (.*?)`", problem.remedy)[1].split()
+        if choice == "pin":
+            assert await workload.pin(words[-2], nodes[words[-1]], force="--force" in words)
+        else:
+            assert await workload.move(words[0], nodes[words[1]])
+        await asyncio.sleep(STARTS_WITHIN_S)
+        assert len(data.list_writers(volume)) == 1
+
+    assert_passed(play(VOLUME_SEEDS_START + 28, story=story))

@@ -179,7 +179,11 @@ class VolumeRepair:
         for group in workload.groups:
             pins = [pin for name in group if (pin := self._data.pins.get(name)) and self._data.find_host(pin.node_id)]
             if len({pin.node_id for pin in pins}) > 1:
-                await workload.move(pins[-1].name, pins[0].node_id)
+                first, *_, last = sorted(pins, key=lambda pin: not pin.held.made_at)
+                if last.held.made_at:
+                    await workload.move(last.name, first.node_id)
+                else:
+                    await workload.pin(last.name, first.node_id, force=True)
         for writer in self._data.list_writers():
             if writer.replaced_at is not None:
                 await workload.restart(state.services[writer.slot[0]].name)

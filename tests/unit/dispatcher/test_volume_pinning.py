@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.specs import ContainerSpec, Mount, ReplicatedJob, Resources, ServiceSpec, TaskSpec, UpdateConfig
@@ -140,6 +141,15 @@ def test_task_status_lists_its_volumes_when_they_are_on_different_nodes() -> Non
     swarm.advance_time(60)
     [waiting] = active_tasks(swarm)
     assert waiting.status.message == "waiting for its volumes to be on the same node (found data on n1 and cache on n2)"
+    [problem] = find_volume_problems(swarm.state)
+    assert "`swarmctl volume mv cache n1`" in problem.remedy
+
+    swarm.held[NodeId("n2")].clear()
+    swarm.become_leader()
+    swarm.advance_time(60)
+    [problem] = find_volume_problems(swarm.state)
+    assert problem.what == "db.1 waits for its volume cache, which is missing from node n2"
+    assert problem.remedy.startswith("restore the disk, or run `swarmctl volume pin --force cache n2`")
 
 
 @pytest.mark.parametrize(

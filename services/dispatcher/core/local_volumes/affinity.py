@@ -311,14 +311,14 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
     for volume in volumes:
         if volume.move is not None:
             return f"its volume {volume.name}, which is being moved to node {get_node_name(view, volume.move.target)}"
+    missing = next((volume for volume in volumes if volume.missing), None)
+    if missing is not None:
+        return f"its volume {missing.name}, which is missing from node {get_node_name(view, missing.node_id)}"
     first = volumes[0]
     other = next((volume for volume in volumes if volume.node_id != first.node_id), None)
     if other is not None:
         locations = " and ".join(f"{each.name} on {get_node_name(view, each.node_id)}" for each in (first, other))
         return f"its volumes to be on the same node (found {locations})"
-    missing = next((volume for volume in volumes if volume.missing), None)
-    if missing is not None:
-        return f"its volume {missing.name}, which is missing from node {get_node_name(view, missing.node_id)}"
     node = view.nodes.get(first.node_id)
     if can_node_keep_tasks(node):
         return ""

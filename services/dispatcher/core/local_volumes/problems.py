@@ -360,7 +360,8 @@ def _suggest_lost_volume_fix(
     has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
     effect = "abandon the data and choose among the other copies" if has_choice else "start with an empty volume"
     abandon = suggest("run ", discard, f" to {effect}")
-    if recovery is None:
+    # A restore never replaces a volume that may still be available.
+    if recovery is None or not (pinned.missing or is_on_former_node(view, pinned)):
         return suggest(recover, ", or ", abandon)
     if is_on_former_node(view, pinned) and not has_choice:
         if recovery.is_unreachable:
@@ -384,26 +385,42 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
             join = f"join {host} to this cluster with its state directory ({same_host})"
             return _suggest_lost_volume_fix(view, volume, service or "its tasks", join, discard)
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)
+    # After one volume of a lost node is restored, the others can't be moved from that node.
+    if other and (lost := next((each for each in volumes if not is_node_up(view.nodes.get(each.node_id))), None)):
+        return _suggest_volume_node_fix(view, service, lost)
+    if missing := next((volume for volume in volumes if volume.missing), None):
+        discard = swarmctl("volume pin --force", missing.name, format_node_reference(view, missing.node_id))
+        return _suggest_lost_volume_fix(view, missing, service or "its tasks", "restore the disk", discard)
     if other is not None:
-        # After one volume of a lost node is restored, the others can't be moved from that node.
-        if lost := next((each for each in volumes if not is_node_up(view.nodes.get(each.node_id))), None):
-            return _suggest_volume_node_fix(view, service, lost)
         move = suggest(
             "run ", swarmctl("volume mv", other.name, name), "; if a volume is a cache, set volume-pin=no on its mount"
         )
         return (
-            _suggest_copy_on_same_node(view, pinned, other) or _suggest_copy_on_same_node(view, other, pinned) or move
+            _suggest_unreported_volume_fix(view, service, volumes)
+            or _suggest_copy_on_same_node(view, pinned, other)
+            or _suggest_copy_on_same_node(view, other, pinned)
+            or move
         )
-    missing = next((volume for volume in volumes if volume.missing), None)
-    if missing is not None:
-        discard = swarmctl("volume pin --force", missing.name, name)
-        return _suggest_lost_volume_fix(view, missing, service or "its tasks", "restore the disk", discard)
     remedy = _suggest_volume_node_fix(view, service, pinned)
     if len(volumes) > 1 and not is_node_up(view.nodes.get(pinned.node_id)):
         return suggest(
             remedy, f". The task also needs {format_name_list(each.name for each in volumes[1:])} from that node"
         )
     return remedy
+
+
+def _suggest_unreported_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> Remedy:
+    """Return the remedy for a volume that is pinned away from the others, and may not exist. A move would fail."""
+    other = next((each for each in volumes if each.held.made_at), volumes[0])
+    volume = next((each for each in volumes if each.node_id != other.node_id and not each.held.made_at), None)
+    if volume is None:
+        return NO_REMEDY
+    node = format_node_reference(view, volume.node_id)
+    discard = swarmctl("volume pin --force", volume.name, format_node_reference(view, other.node_id))
+    if get_or_build_copy(view, other.node_id, get_volume_key(volume.held)).held.made_at:
+        discard = swarmctl("volume mv", other.name, node)  # A pin would select that copy, even an old one.
+    wait = f"wait for {node} to report {volume.name} if its data is there"
+    return _suggest_lost_volume_fix(view, volume, service or "its tasks", wait, discard)
 
 
 def _suggest_copy_on_same_node(view: StoreView, volume: LocalVolume, other: LocalVolume) -> Remedy:

@@ -244,9 +244,17 @@ class VolumeMover:
                     " upgrade that node, then retry"
                 )
             output = await client.last_log_lines(failed.id)
-            reasons = dict.fromkeys(filter(None, (*output[-1:], failed.status.error)))
+            hint = await self._suggest_pin() if failed.status.state is TaskState.REJECTED else ""
+            reasons = dict.fromkeys(filter(None, (*output[-1:], failed.status.error, hint)))
             raise FailedPrecondition(f"{failure_prefix}: {'; '.join(reasons)}")
         return next((each for each in tasks if each.status.state is TaskState.COMPLETE), None)
+
+    async def _suggest_pin(self) -> str:
+        """Return the remedy for a pinned volume that its node has not reported, or an empty string."""
+        pinned = await find_pinned_copy(self._context, self.key)
+        if pinned is None or pinned.held.made_at:
+            return ""
+        return f"if it was never created on {self._source.name}, choose its node with `swarmctl volume pin` instead"
 
     async def _require_nodes_up(self) -> None:
         """Raise FailedPrecondition if the source or target node is down or was removed."""
