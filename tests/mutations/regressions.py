@@ -236,6 +236,13 @@ REGRESSIONS = (
         "            NO_REMEDY\n",
         "sim/test_volume_pin.py::test_printed_remedy_starts_task_whose_volume_is_pinned_elsewhere_but_was_never_created",
     ),
+    _regression(
+        "services/dispatcher/core/local_volumes/problems.py",
+        "the remedy is to restart a task whose volumes are pinned to different nodes",
+        "if len({each.node_id for each in find_task_pinned_volumes(view, service, task)}) > 1:",
+        "if False:",
+        "sim/test_volume_pin.py::test_printed_remedy_joins_pinned_volumes_of_task_that_runs_on_another_copy",
+    ),
     # -- the simulator itself
     _regression(
         "tests/sim/node.py",

@@ -12,6 +12,7 @@ from swarmbus.kit.model.states import TaskState
 from tests.sim import volume_workload
 from tests.sim.run import assert_passed, play
 from tests.sim.seed_kinds import VOLUME_SEEDS_START
+from tests.sim.volume_recovery import VolumeRepair
 from tests.sim.volume_workload import Database, VolumeWorkload
 from tests.sim.world import World
 
@@ -73,12 +74,37 @@ def test_printed_remedy_starts_task_whose_volume_is_pinned_elsewhere_but_was_nev
         assert f"volume mv {volume}" not in problem.remedy
         assert "volume restore" not in problem.remedy
         assert ("--force" in problem.remedy) != has_copy
-        words = re.search(f"`swarmctl volume {choice} (.*?)`", problem.remedy)[1].split()
+        args = re.search(f"`swarmctl volume {choice} (.*?)`", problem.remedy)[1].split()
         if choice == "pin":
-            assert await workload.pin(words[-2], nodes[words[-1]], force="--force" in words)
+            assert await workload.pin(args[-2], nodes[args[-1]], force="--force" in args)
         else:
-            assert await workload.move(words[0], nodes[words[1]])
+            assert await workload.move(args[0], nodes[args[1]])
         await asyncio.sleep(STARTS_WITHIN_S)
         assert len(data.list_writers(volume)) == 1
+
+    assert_passed(play(VOLUME_SEEDS_START + 28, story=story))
+
+
+def test_printed_remedy_joins_pinned_volumes_of_task_that_runs_on_another_copy(monkeypatch) -> None:
+    monkeypatch.setattr(volume_workload, "LAYOUTS", [(Database("pair", ("tables", "wal")),), (), ()])
+
+    async def story(world: World) -> None:
+        workload = VolumeWorkload(world)
+        await world.boot()
+        await workload.prepare()
+        data, state = workload.data, world.reference.state
+        first = data.pins["wal"].node_id
+        second = min(set(state.nodes) - {first})
+        assert await workload.move("wal", second)
+        assert await workload.pin("wal", first, force=True)
+
+        [problem] = (each for each in find_volume_problems(state) if each.service == "pair")
+        assert "service update" not in problem.remedy
+        assert not await workload.move("wal", second)
+        assert any("`swarmctl service scale pair=0`" in line for line in world.trace.lines)
+
+        await VolumeRepair(workload).run()
+        assert workload.done["scale"] == 2
+        assert {each.host.node.node_id for each in data.list_writers()} == {second}
 
     assert_passed(play(VOLUME_SEEDS_START + 28, story=story))

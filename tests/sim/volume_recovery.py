@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from swarmbus.kit.messages.backup import BackupItem
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Availability, NodeState, Role, TaskState
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
@@ -181,12 +182,24 @@ class VolumeRepair:
             if len({pin.node_id for pin in pins}) > 1:
                 first, *_, last = sorted(pins, key=lambda pin: not pin.held.made_at)
                 if last.held.made_at:
-                    await workload.move(last.name, first.node_id)
+                    await self._move(last.name, first.node_id)
                 else:
                     await workload.pin(last.name, first.node_id, force=True)
         for writer in self._data.list_writers():
             if writer.replaced_at is not None:
                 await workload.restart(state.services[writer.slot[0]].name)
+
+    async def _move(self, volume: str, node_id: NodeId) -> None:
+        """Move a volume. The services that run on unpinned copies would block the move, so stop them meanwhile."""
+        workload, services = self._workload, self._world.reference.state.services
+        names = {services[each.slot[0]].name for each in self._data.list_writers() if each.replaced_at is not None}
+        stopped = [each for each in workload.databases if each.name in names]
+        for database in stopped:
+            await workload.scale(database.name, 0)
+        await asyncio.sleep(REMEDY_INTERVAL_S if stopped else 0)
+        await workload.move(volume, node_id)
+        for database in stopped:
+            await workload.scale(database.name, database.replicas)
 
     async def _locate(self, volume: str) -> None:
         """Choose the data of a volume that isn't pinned to a copy on a running node."""

@@ -245,6 +245,9 @@ class VolumeWorkload:
             str(self.data.find_host(node_id)),
         )
 
+    async def scale(self, service: str, replicas: int) -> bool:
+        return await self.run("scale", lambda context: context.client.services.scale(service, replicas), service)
+
     async def restart(self, service: str) -> bool:
         def force_update(spec: ServiceSpec) -> ServiceSpec:
             return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))

@@ -275,6 +275,9 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
         node, force = format_node_reference(view, task.node_id), []
         if get_or_build_copy(view, task.node_id, get_volume_key(pinned.held)).moved_to is not None:
             force = ["--force"]
+        switch = suggest(", or run ", swarmctl("service update --force", service.name), " to switch now")
+        if len({each.node_id for each in find_task_pinned_volumes(view, service, task)}) > 1:
+            switch = suggest(". It can't switch while its volumes are pinned to different nodes")
         yield VolumeProblem(
             volume=pinned.name,
             node=get_node_name(view, task.node_id),
@@ -283,9 +286,8 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
             **suggest(
                 "run ",
                 swarmctl("volume pin", *force, pinned.name, node),
-                " to keep what the task writes, or run ",
-                swarmctl("service update --force", service.name),
-                " to switch now",
+                " to keep what the task writes",
+                switch,
             ).fields,
             service=service.name,
         )

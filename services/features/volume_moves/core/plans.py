@@ -134,7 +134,8 @@ def describe_source_problem(view: PlannerView, group: MoveGroup) -> str:
         tasks = (task for task in view.get_slot_tasks(service.id, slot) if is_task_active(task))
         if any(task.status.state is TaskState.RUNNING and task.node_id != source.id for task in tasks):
             return (
-                f"{service.name} is running on another node than its pinned volume: run `swarmctl why {service.name}`"
+                f"{service.name} is running on another node than its pinned volume: run `swarmctl why {service.name}`."
+                f" To move the pinned copy anyway, first stop the service with `swarmctl service scale {service.name}=0`"
             )
     return ""
 
