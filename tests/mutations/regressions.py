@@ -243,6 +243,13 @@ REGRESSIONS = (
         "if False:",
         "sim/test_volume_pin.py::test_printed_remedy_joins_pinned_volumes_of_task_that_runs_on_another_copy",
     ),
+    _regression(
+        "services/agent/core/volume_inventory.py",
+        "a restore that the leader never applied makes a superseded copy look current",
+        "is_superseded = note is not None and note.is_superseded",
+        "is_superseded = False",
+        "unit/agent/test_local_volume_inventory.py::test_copy_and_its_replacement_are_superseded_until_leader_pins_them",
+    ),
     # -- the simulator itself
     _regression(
         "tests/sim/node.py",

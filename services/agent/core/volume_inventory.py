@@ -73,7 +73,10 @@ class LocalVolumeRecord(Value, frozen=True, kw_only=True):
     has_data: bool = False
     """Whether an empty volume with another mark or inode is ignored, because it would be mistaken for this one."""
     is_superseded: bool = False
-    """Whether the leader last reported that another node has the pinned copy."""
+    """Whether the leader last reported that another node has the pinned copy.
+
+    It also applies to a later copy of the same name, because the leader may never apply that restore or move.
+    """
 
 
 class LocalVolumeInventory:
@@ -124,7 +127,10 @@ class LocalVolumeInventory:
                 # restored cluster marks the current data as old.
                 made_at = max(found.made_at, note.held.made_at + 0.001) if note and note.mark else found.made_at
                 held = HeldVolume(name=found.name, engine=listing.engine, made_at=made_at)
-                note = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
+                is_superseded = note is not None and note.is_superseded
+                note = LocalVolumeRecord(
+                    held=held, mark=found.mark, on_own_disk=found.on_own_disk, is_superseded=is_superseded
+                )
             is_known = found.is_empty is not None
             self._notes[key] = replace(note, inode=found.inode, has_data=not found.is_empty) if is_known else note
             self._present[key] = None
@@ -140,8 +146,13 @@ class LocalVolumeInventory:
         self.remove(key)
         self._unrequested.add(key)
         if note.has_data:
-            # A new directory can get the same inode number, so the mark is no longer valid.
-            self._notes[key] = LocalVolumeRecord(held=note.held, mark="", has_data=True)
+            self._keep_deleted_record(key, note, has_data=True)
+
+    def _keep_deleted_record(self, key: VolumeKey, note: LocalVolumeRecord, *, has_data: bool) -> None:
+        # A new directory can get the same inode number, so the mark is no longer valid.
+        self._notes[key] = LocalVolumeRecord(
+            held=note.held, mark="", has_data=has_data, is_superseded=note.is_superseded
+        )
         if len(self._notes) > NOTES_MAX:
             self._notes.pop(next((each for each, record in self._notes.items() if not record.mark), key), None)
 
@@ -157,6 +168,8 @@ class LocalVolumeInventory:
         note = self._notes.pop(key, None)
         held = HeldVolume(name=key.name, engine=key.engine) if note is None else note.held
         self._removed[key] = held
+        if note is not None and note.is_superseded:
+            self._keep_deleted_record(key, note, has_data=False)
 
     def find(self, key: VolumeKey) -> HeldVolume | None:
         """Return a volume if it is present."""

@@ -171,7 +171,8 @@ def test_list_of_mounted_volumes_has_only_local_volumes_with_name_templates_expa
     assert list(mounted_volumes(make_task(3), spec, node)) == [VolumeKey(engine="docker", name="data-3")]
 
 
-def test_superseded_copy_is_reported_after_restart_until_it_is_replaced() -> None:
+@pytest.mark.parametrize("event", ["replaced", "removed first", "deleted first"])
+def test_copy_and_its_replacement_are_superseded_until_leader_pins_them(event: str) -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data", "cache"))
     before = inventory.build_report(())
@@ -180,7 +181,13 @@ def test_superseded_copy_is_reported_after_restart_until_it_is_replaced() -> Non
     restarted = LocalVolumeInventory(inventory.records_to_persist)
     restarted.apply(listing("data", "cache"))
     assert restarted.build_report(()).superseded == (DATA,)
+    if event == "removed first":
+        restarted.remove(DATA)
+    elif event == "deleted first":
+        restarted.apply(listing("cache"))
     restarted.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2"),)))
+    assert restarted.build_report(()).superseded == (DATA,)
+    restarted.record_pin(VolumePin(volume=DATA, is_elsewhere=False))
     assert restarted.build_report(()).superseded == ()
 
 
