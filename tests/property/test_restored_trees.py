@@ -105,14 +105,28 @@ def test_restore_changes_nothing_unless_it_succeeds(version: str, monkeypatch: p
         assert (volumes / "old" / "table").read_text() == "old rows"
 
 
-def test_restore_keeps_attributes_of_read_only_files(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_acl", [False, True], ids=["mode", "acl"])
+def test_restore_keeps_attributes_of_read_only_files(
+    version: str, has_acl: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with backup_job(version, monkeypatch, is_root=False) as job:
         odd = job.volume / os.fsdecode(b"caf\xc3\xa9 \xff")
         odd.write_text("rows")
         for path in (odd, job.volume / "table", job.volume):
+            if has_acl:
+                os.setxattr(path, "system.posix_acl_access", file_trees.acl(1234, 4))
             os.setxattr(path, "user.binary", b"\0\xff\n=")
             os.setxattr(path, "user.empty", b"")
             path.chmod(0o555)
+        job.save()
+        restored = job.volume.with_name("restored")
+        restore_snapshot(job.repository(), restored, SnapshotSelector(), verify=False)
+        assert tree_differences(job.volume, restored) == []
+
+
+def test_restore_accepts_tree_that_is_too_large_to_move(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmbus.addons.file_trees.ENTRIES_MAX", 1)
+    with backup_job(version, monkeypatch, is_root=False) as job:
         job.save()
         restored = job.volume.with_name("restored")
         restore_snapshot(job.repository(), restored, SnapshotSelector(), verify=False)

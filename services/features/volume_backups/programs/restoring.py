@@ -20,7 +20,13 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.addons.file_trees import PATH_ONLY, proc_fd_path, temporarily_add_permissions, walk
+from swarmbus.addons.file_trees import (
+    PATH_ONLY,
+    list_portable_xattr_names,
+    proc_fd_path,
+    temporarily_add_permissions,
+    walk,
+)
 from swarmbus.features.volume_backups.core.branches import (
     TOKEN_LENGTH,
     Bookmark,
@@ -50,7 +56,8 @@ from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic
 
 _KEEPS_ATTRIBUTES: Final = (0, 18)
-"""The first restic version that is known to restore the extended attributes of read-only files without root."""
+"""The first restic version that is known to set a file's extended attributes before its mode."""
+_ACL: Final = b"system.posix_acl_access"
 _ATTRIBUTE_HEADER: Final = "SCHILY.xattr."
 _HOOK_MAX_S: Final = 24 * 3600.0
 """How long before a snapshot of an earlier release its ``before`` hook may have started."""
@@ -237,13 +244,17 @@ def _may_lack_attributes(repository: ResticRepository, top: Path) -> bool:
     """Return whether restic may have failed to restore the extended attributes of read-only files.
 
     Older restic versions make a file read-only before they set its attributes, and don't report the resulting error.
+    Every version does so if the first attribute is an ACL, because an ACL also sets the mode.
     """
     if os.geteuid() == 0:
         return False
     version = re.search(r"(\d+)\.(\d+)", repository.run("version"))
-    if version is not None and (int(version[1]), int(version[2])) >= _KEEPS_ATTRIBUTES:
-        return False
-    return any(not inode.status.st_mode & stat.S_IWUSR for inode in walk(top, at_rest=True))
+    is_old = version is None or (int(version[1]), int(version[2])) < _KEEPS_ATTRIBUTES
+    read_only = (inode for inode in walk(top, at_rest=True) if not inode.status.st_mode & stat.S_IWUSR)
+    try:
+        return any(is_old or _ACL in list_portable_xattr_names(inode.descriptor) for inode in read_only)
+    except FailedPrecondition:  # The walk has the size limits of a move, which don't apply to a restore.
+        return True
 
 
 def _restore_xattrs(repository: ResticRepository, snapshot: Snapshot, target: Path) -> None:
