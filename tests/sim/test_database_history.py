@@ -103,6 +103,10 @@ class World:
         self.images: list[tuple[float, Disk]] = []
         self.doubts: list[tuple[float, float]] = []
         """The times between the last upload before a disk image and the first upload after its restore."""
+        self.behind: set[str] = set()
+        """The archives that a rollback has reverted, and that haven't been uploaded since."""
+        self.instance_doubts: list[tuple[str, float, float]] = []
+        """Like ``doubts``, for an instance whose first upload after the rollback follows its promotion."""
         self.losses = 0
         self.recreate()
 
@@ -134,6 +138,9 @@ class World:
         if not (periods := archive.list_periods()):
             return False
         self.now += 1
+        if self.volume in self.behind:
+            self.behind.remove(self.volume)
+            self.instance_doubts.append((disk.serving, min((x.at for x in archive.bookmarks), default=0.0), self.now))
         series = [each for each in self.snapshots if each.series == self.volume]
         lineage, bookmarks = plan_backup(group_branches(series), archive.bookmarks, token, self.now)
         disk.archives[self.volume] = archive._replace(bookmarks=bookmarks)
@@ -234,6 +241,7 @@ class World:
         if self.images:
             since, image = self.random.choice(self.images)
             self.disk = deepcopy(image)
+            self.behind = {each.series for each in self.snapshots if each.created_at > since} - {self.volume}
             self.write()
             if not self.doubts:
                 check_restores_before_branch(self)
@@ -294,6 +302,7 @@ def check_restores(world: World, outcomes: Counter[str], *, has_cluster: bool) -
             is_recorded = has_cluster and not world.doubts and world.seen[0].instance in disk.first_volume
             is_recorded |= any(x.copy and x.copy.at > seen.at and archives[x].has(seen) for x in backups)
             is_doubtful = any(start <= seen.at <= end for start, end in world.doubts)
+            is_doubtful |= any(x == seen.instance and start <= seen.at <= end for x, start, end in world.instance_doubts)
             # A second fault can make it impossible to date a rollback, so a correct choice is enough then.
             is_doubtful |= bool(world.doubts) and len(world.doubts) + world.losses > 1
             assert is_doubtful or not is_recorded, f"{seen.at} is covered, but {reason}"
@@ -331,3 +340,27 @@ def test_restore_returns_rows_that_name_had_or_is_rejected(batch: int) -> None:
         run_history(seed, outcomes)
     assert outcomes["restored"] > max(outcomes["rejected"], outcomes["chosen"])
     assert min(outcomes["rejected"], outcomes["chosen"]) > 0
+
+
+def test_snapshot_is_preferred_to_former_archive_that_ran_again_after_rollback() -> None:
+    world = World(1)
+    while not world.upload():
+        world.write()
+    instance, volume, image = world.disk.serving, world.volume, deepcopy(world.disk)
+    world.write()
+    seen = world.seen[-1]
+    world.write()
+    world.promote()
+
+    def select() -> Backup:
+        local = Backup(volume=volume, periods=world.disk.archives[volume].list_periods())
+        assert local.covers(seen.at)
+        copies = map(describe_copy, parse_snapshots(world.snapshots))
+        return select_backup(NAME, world.disk.terms, [local, *copies], seen.at)
+
+    assert select().copy is None
+    world.disk.rows[instance], world.disk.archives[volume] = image.rows[instance], image.archives[volume]
+    world.start_other()
+    world.write()
+    assert (copy := select().copy) is not None
+    assert world.uploaded[copy.snapshot_id].restore(seen.at) == seen.rows

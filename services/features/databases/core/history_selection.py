@@ -163,7 +163,7 @@ def select_backup(
     covering = [each for each in own if each.covers(at)]
     if not covering:
         raise Unrestorable(_explain_gap(known, own if chosen else backups, volume, has_backups=bool(own)))
-    best = max(covering, key=lambda each: _rank(each, at))
+    best = max(covering, key=lambda each: _rank(each, at, is_unchecked=_is_unchecked(each, own, terms)))
     # The running archiver's data is what the name has now, whatever another disk has written.
     is_current = at is None and best.copy is None
     if is_current and best.volume != volume:
@@ -310,12 +310,20 @@ def _find_volume(records: Sequence[_Record], backups: Sequence[Backup], at: floa
     return claims.pop() if claims else first
 
 
-def _rank(backup: Backup, at: float | None) -> tuple[float, ...]:
+def _is_unchecked(backup: Backup, backups: Sequence[Backup], terms: Sequence[Term]) -> bool:
+    """No job copies a former archive. If one has grown since its last snapshot, no branch would show a rollback."""
+    if backup.copy is not None or not terms or backup.volume == terms[-1].volume:
+        return backup.is_unchecked
+    times = (x.copy.at for x in backups if x.copy and x.copy.tags.periods and x.volume == backup.volume)
+    return backup.is_unchecked or backup.last_at > max(times, default=inf) + ARCHIVE_LAG_S
+
+
+def _rank(backup: Backup, at: float | None, *, is_unchecked: bool) -> tuple[float, ...]:
     if at is None or backup.is_dump:
         return backup.last_at, backup.copy is None
     # The first snapshot after a time is from the disk that was in use then, even if version 0.4.0 recorded no branch.
     has_margin = backup.last_at >= at + ARCHIVE_LAG_S
-    return not backup.is_unchecked, backup.copy is None, has_margin, -backup.last_at if has_margin else backup.last_at
+    return not is_unchecked, backup.copy is None, has_margin, -backup.last_at if has_margin else backup.last_at
 
 
 def _find_fork(backups: Sequence[Backup], series: tuple[str, str, bool], at: float | None) -> str:
