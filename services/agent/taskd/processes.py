@@ -12,6 +12,7 @@ import ctypes
 import fcntl
 import os
 import struct
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -142,7 +143,27 @@ def has_same_user_and_pid_namespace(pid: int) -> bool:
     return uid == os.getuid() and os.path.samefile(f"/proc/{pid}/ns/pid", "/proc/self/ns/pid")
 
 
-def sandbox_main_pid(pids: list[int]) -> int:
+def find_sandbox_main_pid(pid: int) -> int:
+    """Return the main process of the sandbox that a process has started, or 0 if there is none.
+
+    Every health check calls this, so it scans the host only if the kernel's lists of children are missing or incomplete.
+    """
+    return sandbox_main_pid(_iter_listed_descendants(pid)) or sandbox_main_pid(find_descendant_pids(pid))
+
+
+def _iter_listed_descendants(pid: int) -> Iterator[int]:
+    family = [pid]
+    for parent in family:
+        children: list[int] = []
+        with suppress(OSError), open(f"/proc/{parent}/task/{parent}/children") as file:
+            children = [int(each) for each in file.read().split()]
+        for child in children:
+            if (stat := read_proc_stat(child)) and stat.parent == parent and stat.state not in "ZX":
+                family.append(child)
+                yield child
+
+
+def sandbox_main_pid(pids: Iterable[int]) -> int:
     """Return the process that has PID 2 in a direct child PID namespace, or 0 if there is none.
 
     In a sandbox, that is the main process, which runs alongside the init process.

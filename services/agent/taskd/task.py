@@ -250,7 +250,7 @@ class Task:
         """Send a signal to the task's main process. Does nothing if it has exited."""
         if self._pidfd < 0:
             return
-        inside = processes.sandbox_main_pid(processes.find_descendant_pids(self.pid)) if self.spec.sandbox else 0
+        inside = processes.find_sandbox_main_pid(self.pid) if self.spec.sandbox else 0
         if inside:
             with suppress(ProcessLookupError):
                 os.kill(inside, number)

@@ -232,6 +232,22 @@ def test_exec_enters_sandbox() -> None:
     run(work)
 
 
+@pytest.mark.parametrize("slow_step", ["taskd.processes.all_pids", "drivers.process.spec.build_taskd_spec"])
+def test_repeated_exec_does_not_inspect_host(slow_step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """These steps block the agent's event loop, which also relays the renewals of a database's lease."""
+
+    async def work(shop: ProcessDriverHarness) -> None:
+        controller = await shop.running(bundle_of("t1", sandboxed("echo up; sleep 1000", hostname="box")))
+        await wait_for_lines(controller, ["up"])
+        await run_command(as_exec_controller(controller), ("true",), 10.0)
+        with monkeypatch.context() as patch:
+            patch.delattr(f"swarmbus.agent.{slow_step}")
+            assert (await run_command(as_exec_controller(controller), ("hostname",), 10.0)).output == b"box\n"
+        await controller.terminate()
+
+    run(work)
+
+
 @needs_root
 def test_oom_kill_is_reported_in_sandbox() -> None:
     async def work(shop: ProcessDriverHarness) -> None:

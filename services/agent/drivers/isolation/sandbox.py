@@ -25,7 +25,7 @@ from swarmbus.agent.drivers.isolation.process import build_bubblewrap_device_arg
 from swarmbus.agent.drivers.isolation.program_options import supports_option
 from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.taskd.launch import SHELL, build_privilege_drop_args, find_setpriv
-from swarmbus.agent.taskd.processes import find_descendant_pids, sandbox_main_pid
+from swarmbus.agent.taskd.processes import find_sandbox_main_pid
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId
@@ -86,7 +86,7 @@ async def find_exec_problem() -> str:
     owner = None
     try:
         await asyncio.wait_for(sandbox.stdout.readline(), PROBE_TIMEOUT_S)
-        if not (inside := sandbox_main_pid(find_descendant_pids(sandbox.pid))):
+        if not (inside := find_sandbox_main_pid(sandbox.pid)):
             return "cannot find the sandbox's process"
         owner = open_owning_user_namespace(inside)
         enter = build_enter_sandbox_command(inside, "/", (), user)

@@ -25,7 +25,7 @@ from swarmbus.agent.drivers.isolation.program_options import supports_option
 from swarmbus.agent.drivers.isolation.sandbox import OWNER, build_enter_sandbox_command, open_owning_user_namespace
 from swarmbus.agent.drivers.isolation.user_namespace import build_enter_user_namespace_args, create_user_namespace
 from swarmbus.agent.taskd import launch
-from swarmbus.agent.taskd.processes import find_descendant_pids, read_proc_stat, sandbox_main_pid
+from swarmbus.agent.taskd.processes import find_sandbox_main_pid, read_proc_stat
 from swarmbus.agent.taskd.records import TaskSpec, User
 from swarmbus.kit import portable
 from swarmbus.kit.model.states import LogStream
@@ -86,7 +86,7 @@ async def exec_in_running_task(
     enter: tuple[str, ...] = ()
     owner = None
     if spec.sandbox:
-        inside = await _find_sandbox_main_pid(source.pid)
+        inside = await _wait_for_sandbox_main_pid(source.pid)
         try:
             enter = (
                 *_build_privilege_drop_args(),
@@ -141,9 +141,9 @@ def _build_shell_setup_steps(spec: TaskSpec, groups: tuple[str, ...], directory:
     yield 'cd "$1"', directory
 
 
-async def _find_sandbox_main_pid(pid: int) -> int:
+async def _wait_for_sandbox_main_pid(pid: int) -> int:
     """Return the PID of a sandbox's main process, which appears shortly after the start. Raises TaskGone."""
-    while not (inside := sandbox_main_pid(find_descendant_pids(pid))):
+    while not (inside := find_sandbox_main_pid(pid)):
         held = read_proc_stat(pid)
         if held is None or held.state in "ZX":
             raise TaskGone("cannot run the command: the task has exited")

@@ -124,6 +124,8 @@ class ProcessController:
         self._ports = state.ports
         self._files = state.files
         self._on_progress: Callable[[str], None] = lambda _: None
+        self._exec_spec: TaskSpec | None = None
+        """Cached, because building it inspects many files, and a health check can run several times a second."""
 
     @property
     def _task_dir(self) -> Path:
@@ -133,7 +135,7 @@ class ProcessController:
     # -- operations
 
     async def update(self, bundle: api.TaskBundle) -> None:
-        self._bundle = bundle
+        self._bundle, self._exec_spec = bundle, None
 
     async def prepare(self) -> None:
         """Validate the spec, choose ports, write secrets and configs, and create the task's directory."""
@@ -331,7 +333,7 @@ class ProcessController:
         if (await self._fetch_task_info()).exit is not None:
             raise api.TaskGone("the task has exited")
         capabilities = effective_capabilities(self._require_bundle().container)
-        spec = self._build_taskd_spec(prepared)
+        spec = self._exec_spec = self._exec_spec or self._build_taskd_spec(prepared)
         if is_confined(task := self._require_bundle().spec.task):
             command = confine_exec_command(spec, command)
             return await exec_in_running_task(spec, self._task_dir, command, as_mapped_root=is_root_build(task))
