@@ -302,7 +302,9 @@ def check_restores(world: World, outcomes: Counter[str], *, has_cluster: bool) -
             is_recorded = has_cluster and not world.doubts and world.seen[0].instance in disk.first_volume
             is_recorded |= any(x.copy and x.copy.at > seen.at and archives[x].has(seen) for x in backups)
             is_doubtful = any(start <= seen.at <= end for start, end in world.doubts)
-            is_doubtful |= any(x == seen.instance and start <= seen.at <= end for x, start, end in world.instance_doubts)
+            is_doubtful |= any(
+                x == seen.instance and start <= seen.at <= end for x, start, end in world.instance_doubts
+            )
             # A second fault can make it impossible to date a rollback, so a correct choice is enough then.
             is_doubtful |= bool(world.doubts) and len(world.doubts) + world.losses > 1
             assert is_doubtful or not is_recorded, f"{seen.at} is covered, but {reason}"
