@@ -105,18 +105,22 @@ def test_restore_changes_nothing_unless_it_succeeds(version: str, monkeypatch: p
         assert (volumes / "old" / "table").read_text() == "old rows"
 
 
-@pytest.mark.parametrize("has_acl", [False, True], ids=["mode", "acl"])
+@pytest.mark.parametrize("acl_position", ["none", "first", "last"])
 def test_restore_keeps_attributes_of_read_only_files(
-    version: str, has_acl: bool, monkeypatch: pytest.MonkeyPatch
+    version: str, acl_position: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with backup_job(version, monkeypatch, is_root=False) as job:
         odd = job.volume / os.fsdecode(b"caf\xc3\xa9 \xff")
         odd.write_text("rows")
         for path in (odd, job.volume / "table", job.volume):
-            if has_acl:
+            if acl_position == "first":
                 os.setxattr(path, "system.posix_acl_access", file_trees.acl(1234, 4))
             os.setxattr(path, "user.binary", b"\0\xff\n=")
             os.setxattr(path, "user.empty", b"")
+            if acl_position == "last":
+                os.setxattr(path, "system.posix_acl_access", file_trees.acl(70_000, 3))
+            if acl_position != "none" and path.is_dir():
+                os.setxattr(path, "system.posix_acl_default", file_trees.acl(0, 6))
             path.chmod(0o555)
         job.save()
         restored = job.volume.with_name("restored")

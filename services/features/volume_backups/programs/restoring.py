@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import os
-import re
 import stat
 import subprocess
 import tarfile
@@ -20,13 +19,6 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.addons.file_trees import (
-    PATH_ONLY,
-    list_portable_xattr_names,
-    proc_fd_path,
-    temporarily_add_permissions,
-    walk,
-)
 from swarmbus.features.volume_backups.core.branches import (
     TOKEN_LENGTH,
     Bookmark,
@@ -43,6 +35,7 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
     build_snapshot_selector,
 )
 from swarmbus.features.volume_backups.programs import database_files
+from swarmbus.features.volume_backups.programs.extended_attributes import may_lack_attributes, restore_attributes
 from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.features.volume_backups.programs.restic_process import parse_json_line
 from swarmbus.features.volume_backups.programs.uploading import write_task_message
@@ -55,10 +48,6 @@ from swarmbus.kit.model.storage.volume_copies import RESTORING_PREFIX, RESULT, V
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic
 
-_KEEPS_ATTRIBUTES: Final = (0, 18)
-"""The first restic version that is known to set a file's extended attributes before its mode."""
-_ACL: Final = b"system.posix_acl_access"
-_ATTRIBUTE_HEADER: Final = "SCHILY.xattr."
 _HOOK_MAX_S: Final = 24 * 3600.0
 """How long before a snapshot of an earlier release its ``before`` hook may have started."""
 _FRESH_COPY_S: Final = 300.0
@@ -168,8 +157,8 @@ def restore_snapshot(
         top, *others = [*arriving.iterdir()] or [arriving / directory.name]
         if others or top.is_symlink() or not top.is_dir():
             raise FailedPrecondition(f"snapshot {snapshot.id[:8]} doesn't contain the directory of a volume")
-        if not patterns and _may_lack_attributes(repository, top):
-            _restore_xattrs(repository, snapshot, arriving)
+        if not patterns and may_lack_attributes(repository, top):
+            restore_attributes(repository, snapshot, arriving)
         warning = _prepare_databases(top, snapshot, has_dump=has_dump)
         # Use lexists, because the existing volume directory can be a symbolic link to a disk that has failed.
         _swap_in_restored_directory(
@@ -238,46 +227,6 @@ def _prepare_databases(top: Path, snapshot: Snapshot, *, has_dump: bool) -> str:
         at = format_timestamp(each.copied_at)
         print(f"replaced the live {each.engine} files with the consistent copy of {at}", flush=True)
     return warning
-
-
-def _may_lack_attributes(repository: ResticRepository, top: Path) -> bool:
-    """Return whether restic may have failed to restore the extended attributes of read-only files.
-
-    Older restic versions make a file read-only before they set its attributes, and don't report the resulting error.
-    Every version does so if the first attribute is an ACL, because an ACL also sets the mode.
-    """
-    if os.geteuid() == 0:
-        return False
-    version = re.search(r"(\d+)\.(\d+)", repository.run("version"))
-    is_old = version is None or (int(version[1]), int(version[2])) < _KEEPS_ATTRIBUTES
-    read_only = (inode for inode in walk(top, at_rest=True) if not inode.status.st_mode & stat.S_IWUSR)
-    try:
-        return any(is_old or _ACL in list_portable_xattr_names(inode.descriptor) for inode in read_only)
-    except FailedPrecondition:  # The walk has the size limits of a move, which don't apply to a restore.
-        return True
-
-
-def _restore_xattrs(repository: ResticRepository, snapshot: Snapshot, target: Path) -> None:
-    """Restore the ``user.*`` extended attributes of read-only files and directories.
-
-    The values are read from ``restic dump``, the only command that lists them for a whole snapshot.
-    """
-    with (
-        repository.stream_restic_output("dump", "-q", snapshot.id, "/") as output,
-        tarfile.open(fileobj=output, mode="r|") as archive,
-    ):
-        for member in archive:
-            headers = [each for each in member.pax_headers if each.startswith(f"{_ATTRIBUTE_HEADER}user.")]
-            if not headers or member.mode & stat.S_IWUSR:
-                continue
-            descriptor = os.open(target / member.name.lstrip("/"), PATH_ONLY)
-            try:
-                with temporarily_add_permissions(descriptor, stat.S_IWUSR):
-                    for header in headers:
-                        value = member.pax_headers[header].encode(errors="surrogateescape")
-                        os.setxattr(proc_fd_path(descriptor), header.removeprefix(_ATTRIBUTE_HEADER), value)
-            finally:
-                os.close(descriptor)
 
 
 def _swap_in_restored_directory(restored: Path, directory: Path, aside: Path | None) -> None:
