@@ -333,7 +333,9 @@ class ProcessController:
         if (await self._fetch_task_info()).exit is not None:
             raise api.TaskGone("the task has exited")
         capabilities = effective_capabilities(self._require_bundle().container)
-        spec = self._exec_spec = self._exec_spec or self._build_taskd_spec(prepared)
+        spec = self._exec_spec or self._build_taskd_spec(prepared)
+        if spec.sandbox:  # Otherwise, each command gets its own mounts, which must match the host's current files.
+            self._exec_spec = spec
         if is_confined(task := self._require_bundle().spec.task):
             command = confine_exec_command(spec, command)
             return await exec_in_running_task(spec, self._task_dir, command, as_mapped_root=is_root_build(task))
