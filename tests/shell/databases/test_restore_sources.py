@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmbus.features.databases import uploads
 from swarmbus.features.databases.core import definitions, history, placement
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, BaseBackup, History, Manifest
-from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, parse_copy_tags
+from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_periods_tag, parse_copy_tags
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows import (
@@ -55,9 +55,9 @@ def archives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore_sources, "_fetch_periods", AsyncMock(return_value=(Period(start=100.0, end=4e9),)))
 
 
-def store_copies(monkeypatch: pytest.MonkeyPatch, *manifests: Manifest) -> None:
-    """Store snapshots of the first instance as version 0.4.0 tags them, a second apart from 490 on."""
-    copies = {RemoteCopy(snapshot_id=str(n), at=490.0 + n, tags=TAGS): each for n, each in enumerate(manifests)}
+def store_copies(monkeypatch: pytest.MonkeyPatch, *manifests: Manifest, tags: CopyTags = TAGS) -> None:
+    """Store snapshots of the first instance, a second apart from 490 on. The default tags are those of 0.4.0."""
+    copies = {RemoteCopy(snapshot_id=str(n), at=490.0 + n, tags=tags): each for n, each in enumerate(manifests)}
     repository = remote_backup.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
 
     @asynccontextmanager
@@ -111,6 +111,15 @@ def test_remote_restore_downloads_one_base_backup_of_removed_instance(monkeypatc
     store_copies(monkeypatch, FULL)
     patterns = resolve(SHOP, at=250.0).download.patterns
     assert [each for each in patterns if "base" in each] == [f"server/base/{BASES[1].id}"]
+
+
+def test_former_archive_that_outlived_its_copy_is_only_offered(monkeypatch: pytest.MonkeyPatch) -> None:
+    tags = parse_copy_tags((*TAGS.format(), format_periods_tag([Period(start=100.0, end=490.0)])))
+    store_copies(monkeypatch, FULL, tags=tags)
+    found = resolve(SHOP, OLD, at=250.0)
+    assert found.download is not None
+    chosen = resolve(SHOP, OLD, at=250.0, instance=found.hints[-1].partition("--instance ")[2].split()[0])
+    assert (chosen.download, chosen.origin.archive_volume) == (None, FIRST.archive_volume)
 
 
 def test_terms_of_operator_do_not_select_copy_of_earlier_database(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -323,15 +323,19 @@ def _name_copy(copy: RemoteCopy) -> str:
 
 def _suggest_retries(search: _Search, backup: Backup, *, is_partial: bool) -> tuple[str, ...]:
     request = search.request
+    archives = (x for x in search.backups if x.copy is None and x.volume == backup.volume and x.covers(request.at))
+    archive = None if request.instance else next(archives, None)
+    whole = backup.copy if is_partial else None
     later = selection.find_later_copy([*search.backups, *search.unrelated], backup, request.at)
     retries = {
-        "if the base backup is damaged, download the older ones too": backup.copy if is_partial else None,
-        "if the copy ends too early, and no disk was rolled back since, use a later copy": later,
+        "if the base backup is damaged, download the older ones too": whole and _name_copy(whole),
+        "if the copy ends too early, and no disk was rolled back since, use a later copy": later and _name_copy(later),
+        "if no disk was rolled back, use the archive in the cluster": archive and f"{archive.volume}@{selection.LOCAL}",
     }
     return tuple(
-        f"{text} with `{_format_command(request, Choice(_name_copy(copy), request.at, ''))}`"
-        for text, copy in retries.items()
-        if copy is not None
+        f"{text} with `{_format_command(request, Choice(instance, request.at, ''))}`"
+        for text, instance in retries.items()
+        if instance
     )
 
 
