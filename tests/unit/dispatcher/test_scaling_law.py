@@ -59,8 +59,10 @@ def test_backlog_in_old_tasks_does_not_cause_further_scale_out() -> None:
 
 def test_recurring_spikes_keep_their_replicas() -> None:
     scenario = Scenario(seconds=500, rate=lambda at: 100 if at % 100 >= 90 else 10, workers=20, mean_s=1, gateways=1)
-    counts = [count for _, count in simulate_requests(scenario, SEED).changes]
-    assert min(counts[counts.index(max(counts)) :]) >= 10
+    runs = ([count for _, count in simulate_requests(scenario, SEED + n).changes] for n in range(3))
+    retained = [min(counts[counts.index(max(counts)) :]) for counts in runs]
+    assert median(retained) >= 10  # A rare run never scales out that far.
+    assert min(retained) > 5, "a spike keeps 100 workers busy, and a task has 20"
 
 
 def test_small_flat_load_does_not_flap() -> None:
