@@ -10,7 +10,8 @@ from tests.support.waiting import scaled
 PROGRAM = """
 import signal, sys
 from contextlib import suppress
-from swarmbus.features.databases.programs.server.process import ServerProcess, Stopped
+from swarmbus.features.databases.programs.server.process import ServerProcess
+from swarmbus.features.databases.programs.stop_signals import Stopped
 
 def stop(*_):
     raise Stopped

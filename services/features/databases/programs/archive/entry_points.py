@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
 
 import msgspec
 
@@ -16,6 +16,7 @@ from swarmbus.features.databases.programs.archive.requests import Request, send_
 from swarmbus.features.databases.programs.archive.server_session import build_client_variables
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.programs.environment import decode_variable, get_runtime, get_variable, read_password
+from swarmbus.features.databases.programs.stop_signals import Stopped, raise_on_stop_signals
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_VARIABLE,
     ARCHIVER_PASSWORD_FILE,
@@ -39,8 +40,10 @@ def run_archive(arguments: Sequence[str]) -> int:
     tempfile.tempdir = str(Path.cwd())  # The node deletes it with the task, even after a kill.
     log.set_up("archiver", "info")
     log.set_log_sink(log.write_text_line)
-    signal.signal(signal.SIGTERM, _exit)
-    Archiver(settings, tools, Path(get_variable(ARCHIVE_VARIABLE)), Path.cwd()).run()
+    with suppress(Stopped):
+        raise_on_stop_signals((signal.SIGTERM,))
+        Archiver(settings, tools, Path(get_variable(ARCHIVE_VARIABLE)), Path.cwd()).run()
+    return 0
 
 
 def run_describe_archive(arguments: Sequence[str]) -> int:
@@ -71,8 +74,3 @@ def run_test_restore(arguments: Sequence[str]) -> int:
 def _reject_arguments(arguments: Sequence[str]) -> None:
     if arguments:
         raise InvalidArgument(f"unexpected argument {arguments[0]!r}")
-
-
-def _exit(*_: object) -> NoReturn:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A second signal must not interrupt the cleanup.
-    raise SystemExit(0)

@@ -18,6 +18,7 @@ from tempfile import TemporaryFile, gettempdir
 from typing import IO, Final, Self
 
 from swarmbus.features.databases.programs.archive.write_limits import start_with_write_limit
+from swarmbus.features.databases.programs.stop_signals import allow_interrupted_waits
 from swarmbus.kit.errors import Cancelled, Unavailable
 
 _STOP_TIMEOUT_S: Final = 5.0
@@ -72,6 +73,7 @@ class Child:
             self._guard.communicate()
             self._log.close()
             raise
+        allow_interrupted_waits(self.process)
 
     def wait(self, timeout_s: float | None) -> bool:
         """Return whether the program exited in time."""

@@ -24,6 +24,7 @@ from swarmbus.features.databases.programs.member.member_task import MemberTask
 from swarmbus.features.databases.programs.member.store import SharedState, change_record, read_state
 from swarmbus.features.databases.programs.server.task import build_environment, log, run_tool, summarize_output
 from swarmbus.features.databases.programs.server.volume import STAGING_PREFIX, measure_directory
+from swarmbus.features.databases.programs.stop_signals import allow_interrupted_waits
 from swarmbus.features.databases.task_contract import ROLE_FACT, MemberRole
 from swarmbus.kit.errors import ResourceExhausted, Unavailable
 from swarmbus.kit.model.syntax.value_parsing import format_size
@@ -112,6 +113,7 @@ def _run_base_backup(task: MemberTask, lock: int, state: SharedState, target: Pa
         pass_fds=(lock,),
         process_group=0,
     ) as process:
+        allow_interrupted_waits(process)
         try:
             checks, copied_bytes, output = 0, -1, None
             while output is None:

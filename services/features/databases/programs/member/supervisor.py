@@ -52,9 +52,9 @@ from swarmbus.features.databases.programs.server.postgres_setup import (
     set_up_archive_slot,
     set_up_roles,
 )
-from swarmbus.features.databases.programs.server.process import STOP_SIGNALS, Stopped, raise_on_stop_signals
 from swarmbus.features.databases.programs.server.task import build_environment, describe_exit, log
 from swarmbus.features.databases.programs.server.volume import find_origin_to_fill, measure_directory
+from swarmbus.features.databases.programs.stop_signals import STOP_SIGNALS, Stopped, raise_on_stop_signals
 from swarmbus.features.databases.task_contract import ORIGIN_VARIABLE, ROLE_FACT, MemberRole
 from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE

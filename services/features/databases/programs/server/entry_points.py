@@ -26,12 +26,12 @@ from swarmbus.features.databases.programs.server.configuration import (
 )
 from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.postgres import serve_postgres
-from swarmbus.features.databases.programs.server.process import Stopped, raise_on_stop_signals
 from swarmbus.features.databases.programs.server.task import (
     ServerTask,
     build_environment,
 )
 from swarmbus.features.databases.programs.server.volume import lock_volume
+from swarmbus.features.databases.programs.stop_signals import Stopped, raise_on_stop_signals
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, Engine
 from swarmbus.features.databases.task_contract import ConfigurationChange, DumpFormat, ImportOptions
 from swarmbus.kit.errors import Cancelled, InvalidArgument, NotFound, SwarmError, Unavailable, reject

@@ -19,6 +19,7 @@ from swarmbus.features.databases.core.import_source import URL_PREFIXES, SourceC
 from swarmbus.features.databases.programs.server.connection import quote_name
 from swarmbus.features.databases.programs.server.task import ServerTask, build_environment, summarize_output
 from swarmbus.features.databases.programs.server.volume import require_free_space
+from swarmbus.features.databases.programs.stop_signals import allow_interrupted_waits
 from swarmbus.kit.errors import InvalidArgument, Unavailable
 
 TABLES: Final = """
@@ -110,6 +111,7 @@ class _Tool:
             stderr=self._errors,
             env=build_environment(variables),
         )
+        allow_interrupted_waits(self._process)
         stack.callback(self._process.wait)
         stack.callback(self._process.kill)
         self.input, self.output = cast("IO[bytes]", self._process.stdin), cast("IO[bytes]", self._process.stdout)

@@ -10,34 +10,18 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from types import FrameType
 from typing import Final, NoReturn, Self
 
 from swarmbus.features.databases.programs.server.task import START_POLL_INTERVAL_S, build_environment, describe_exit
+from swarmbus.features.databases.programs.stop_signals import Stopped, allow_interrupted_waits
 from swarmbus.kit.errors import Unavailable
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _LINE_BYTES_MAX: Final = 64 << 10
 _LOG_DRAIN_TIMEOUT_S: Final = 5.0
 _FATAL_LINE: Final = re.compile(rb"(?:FATAL|PANIC):  (.*)|^\d+:M .{24} # (.*)")
 """The lines in which PostgreSQL and Valkey give the reason for an exit."""
 _RECOVERY_LINE: Final = re.compile(rb"\d[^\[]*\[\d+\] LOG:  all server processes terminated; reinitializing$")
 """PostgreSQL's main process logs this line when it restarts the others after a crash."""
-
-
-class Stopped(BaseException):
-    """The program received a stop signal. Cleanup runs, but error handlers don't."""
-
-
-def raise_on_stop_signals() -> None:
-    def stop(_number: int, _frame: FrameType | None) -> None:
-        # A second signal must not interrupt the shutdown. Child processes would inherit SIG_IGN.
-        for each in STOP_SIGNALS:
-            signal.signal(each, lambda *_: None)
-        raise Stopped
-
-    for number in STOP_SIGNALS:
-        signal.signal(number, stop)
 
 
 class ServerProcess:
@@ -57,6 +41,7 @@ class ServerProcess:
             env=build_environment(),
             pass_fds=tuple(descriptors),
         )
+        allow_interrupted_waits(self._process)
         # In Python 3.11, a signal that interrupts Thread.join makes each later call return immediately. The
         # interpreter would then exit while the thread writes, which aborts the process.
         self._log_ended = threading.Event()
