@@ -31,7 +31,7 @@ class ProcessStorage:
         self._worker_dir = context.state_dir.absolute() / "worker"
         self._tasks_dir = self._worker_dir / "process"
         self._has_recorded_images = False
-        self.builds = BuildDisks(self._worker_dir, context.clock)
+        self.builds = BuildDisks(self._worker_dir, context.clock, context.log)
         self.apps = AppCache(context.state_dir / "worker" / "programs", self._iter_used_names)
         self.runtimes = RuntimeCache(context.state_dir / "worker" / "runtimes", self._iter_used_names, no_sandbox)
 

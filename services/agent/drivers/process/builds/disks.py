@@ -23,11 +23,13 @@ from swarmbus.agent.taskd.launch import SHELL
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.system_commands import run_program
+from swarmbus.kit.runtime.log import Log
 
 IMAGE: Final = "build.ext4"
 BALLAST: Final = "ballast"
 """A file that occupies the part of a reused file system beyond the build's limit. It takes no space on the node."""
 TIMEOUT_S: Final = 60.0
+_UNMOUNT_POLL_S: Final = 0.1
 _PROGRAMS: Final = ("mkfs.ext4", "losetup", "findmnt", "fstrim", "fallocate", "ionice")
 _FORMAT: Final = (
     "mkfs.ext4", "-qF", "-m0", "-b4096", "-i8192", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init=1",
@@ -63,10 +65,11 @@ def build_mount_command(task_dir: Path, uid: int) -> tuple[str, ...]:
 
 
 class BuildDisks:
-    def __init__(self, worker_dir: Path, clock: Clock) -> None:
+    def __init__(self, worker_dir: Path, clock: Clock, log: Log) -> None:
         self._caches_dir = worker_dir / "build-caches"
         self._tasks_dir = worker_dir / "process"
         self._clock = clock
+        self._log = log
         self._lock = asyncio.Lock()
         self._earlier_stacks: set[str] = set()
 
@@ -90,10 +93,15 @@ class BuildDisks:
         """Free an exited task's file system, or retain it without its temporary files if ``cache`` isn't empty."""
         async with self._lock:
             image = task_dir / IMAGE
-            if cache and image.exists():
-                with suppress(OSError):
+            if not image.exists():
+                return
+            try:
+                await self._wait_until_unmounted(image)
+                if cache:
                     await _run_mounted(task_dir, _TRIM)
                     await asyncio.to_thread(self._store_cache, cache, image)
+            except OSError as error:
+                self._log.warning("build cache discarded", task=task_dir.name, reason=str(error) or "timed out")
             await asyncio.to_thread(image.unlink, missing_ok=True)
 
     def measure(self, meter: SpaceMeter) -> Iterator[api.StorageUsage]:
@@ -114,6 +122,17 @@ class BuildDisks:
             (self._caches_dir / name).unlink(missing_ok=True)
         if retention.stacks is not None:
             self._earlier_stacks = remembered | retention.stacks
+
+    async def _wait_until_unmounted(self, image: Path) -> None:
+        """Wait until a file system is clean and its space can be freed. Raises OSError.
+
+        The kernel unmounts it with the task's last process, which can exit after the task is reported as exited.
+        """
+        deadline = self._clock.monotonic() + TIMEOUT_S
+        while await _run("losetup", "--associated", str(image)):
+            if self._clock.monotonic() >= deadline:
+                raise TimeoutError("it is still mounted")
+            await asyncio.sleep(_UNMOUNT_POLL_S)
 
     def _list_active(self) -> list[Path]:
         return list(self._tasks_dir.glob(f"*/{IMAGE}"))
@@ -155,7 +174,8 @@ async def _run_mounted(task_dir: Path, script: str) -> None:
     await _run("unshare", "--mount", SHELL, "-c", script, "sh", str(task_dir))
 
 
-async def _run(*command: str) -> None:
+async def _run(*command: str) -> str:
     done = await run_program(("ionice", "-tc3", *command), TIMEOUT_S, env={"PATH": SYSTEM_PATH})
     if done.returncode:
         raise OSError(done.stderr.strip())
+    return done.stdout
