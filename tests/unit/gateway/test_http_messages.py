@@ -34,6 +34,14 @@ def test_pipelined_requests_are_parsed_in_order() -> None:
     assert (second.target, second.known, client.is_complete, client.data) == (b"/b", {b"host": b"a"}, True, b"")
 
 
+def test_empty_line_before_request_is_skipped_when_request_arrives_byte_by_byte() -> None:
+    parser, results = HttpMessageParser(4096), []
+    for byte in b"\r\nGET /a HTTP/1.1\r\nHost: a\r\n\r\n":
+        parser.data += bytes((byte,))
+        results.append(parser.request())
+    assert [each.target for each in results if each] == [b"/a"]
+
+
 def test_one_empty_line_before_request_is_skipped() -> None:
     """Some old clients send an empty line after a body."""
     client = reader(b"\r\n")

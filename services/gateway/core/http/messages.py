@@ -186,7 +186,7 @@ class HttpMessageParser:
             # Skip one empty line, which some old clients send after a request body (RFC 9112, section 2.2).
             self.data = data = data[2:]
             self._has_skipped = True
-        if not data:
+        if not data or (data == b"\r" and not self._has_skipped):
             return None
         end = data.find(b"\r\n\r\n", self._searched)
         if end > self._head_bytes_max or (end < 0 and len(data) > self._head_bytes_max):
