@@ -177,9 +177,11 @@ _BARE_END = re.compile(rb"(?<!\r)\n")
 _LONG_NUMBER = re.compile(rb"\d{19}")
 _FOLD = re.compile(rb"\n[ \t]")
 _ODD_CHUNK = re.compile(rb"[0-9A-Fa-f]{17}|;[^\n]*[\0\v\f\r][^\n]")
+_SPACE_BEFORE_EXTENSION = re.compile(rb"\n[0-9A-Fa-f]+[ \t]+;")  # RFC 9112, section 7.1.1, allows it
 _LENGTH_BEHIND = re.compile(rb"\n0+[^\n]*\n(?:[^\n]+\n)*(?:content-length|transfer-encoding):", re.IGNORECASE)
 _SECOND_LENGTH = re.compile(rb"content-length:[^\n]*(?:,|\d{19}|\n.*content-length:)", re.IGNORECASE | re.DOTALL)
 _HOST_LINE = re.compile(rb"\nhost:([^\r\n]*)", re.IGNORECASE)
+_URL_WITHOUT_HOST_LINE = re.compile(rb"://[^\n]*\n(?:(?!host:)[^\r\n][^\n]*\n)*\r?\n", re.IGNORECASE)
 _HOST = re.compile(rb"(?:[^][:/?#@\\\s\"<>{}|^`\x00-\x20\x7f-\xff]*|\[[0-9A-Fa-f:.]+\])(?::\d{0,5})?")
 
 
@@ -196,6 +198,14 @@ def _contains(name: bytes) -> Rule:
 def _host(data: bytes, message: Message) -> bool:
     del message  # the request target may have overridden the Host header
     return any(not _HOST.fullmatch(value.strip()) for value in _HOST_LINE.findall(data))
+
+
+def _lacks_host(data: bytes, message: Message) -> bool:
+    """An absolute target sets the host, but the header is still required (RFC 9112, section 3.2).
+
+    h11 checks that only for HTTP/1.1, and not for a later minor version.
+    """
+    return b"host" not in dict(message.headers) or bool(_URL_WITHOUT_HOST_LINE.search(data))
 
 
 def _has_irrelevant_framing(data: bytes, message: Message) -> bool:
@@ -215,7 +225,7 @@ GATEWAY_REJECTS: Mapping[str, Rule] = {
     "malformed HTTP request": _odd_lines,
     "malformed HTTP trailers": _odd_lines,
     "invalid Host header": _host,
-    "the request must have exactly one Host header": lambda data, message: b"host" not in dict(message.headers),
+    "the request must have exactly one Host header": _lacks_host,
     "Content-Length must be a number": lambda data, message: bool(_SECOND_LENGTH.search(data)),
     "invalid Content-Length in response": lambda data, message: bool(_LONG_NUMBER.search(data)),
     "the request has both Content-Length and Transfer-Encoding": lambda data, message: (
@@ -237,7 +247,7 @@ H11_REJECTS: Mapping[str, Rule] = {
     "illegal request line": lambda data, message: (
         isinstance(message.first[1], bytes) and not message.first[1].isascii()
     ),
-    "illegal chunk header": _contains(b"3 ;x\r\n"),  # RFC 9112, section 7.1.1, allows the space
+    "illegal chunk header": lambda data, message: bool(_SPACE_BEFORE_EXTENSION.search(data)),
     "Transfer-Encoding": _has_irrelevant_framing,
     "Content-Length": _has_irrelevant_framing,
 }
