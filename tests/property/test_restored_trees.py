@@ -23,6 +23,7 @@ from tests.support.seeds import SEED
 from tests.support.third_party.restic_versions import VERSIONS, find_restic
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS)
+LINK_WARNING = "the backup has wrong targets for symbolic links"
 
 
 @contextmanager
@@ -48,7 +49,7 @@ def backup_job(version: str, monkeypatch: pytest.MonkeyPatch, *, is_root: bool) 
 @pytest.mark.parametrize("is_root", [True, False], ids=["root", "user"])
 @pytest.mark.parametrize("seed", seeds(SEED, 2))
 def test_restored_tree_matches_backed_up_tree(
-    version: str, seed: int, is_root: bool, monkeypatch: pytest.MonkeyPatch
+    version: str, seed: int, is_root: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rng = random.Random(seed)
     # restic skips sockets, and a backup rightly fails if its user can't read a file.
@@ -58,6 +59,7 @@ def test_restored_tree_matches_backed_up_tree(
         with (job.volume / "disk.img").open("wb") as image:
             image.truncate(16 << 20)
         first = job.save()
+        lost_targets = ("rsync: cLc",) if LINK_WARNING in capsys.readouterr().out else ()
         source = job.volume.rename(job.base_dir / "source")
         job.volume.mkdir()
         change_tree(job.volume, rng, features=features)
@@ -65,13 +67,29 @@ def test_restored_tree_matches_backed_up_tree(
         restored = job.volume.with_name("restored")
         restore_snapshot(job.repository(), restored, SnapshotSelector(until=first.at), verify=is_root)
         # restic restores hard links only between regular files, and holes only at the start of its chunks.
-        unlinked = ("rsync: hL", "rsync: hS", "rsync: hD")
+        unlinked = ("rsync: hL", "rsync: hS", "rsync: hD", *lost_targets)
         differences = [
             each for each in tree_differences(source, restored, holes=False) if not each.startswith(unlinked)
         ]
         assert not differences, "\n".join((f"replay with TEST_SEED={seed}", *differences))
         if version == "newest":
             assert (restored / "disk.img").stat().st_blocks * 512 < 1 << 20
+
+
+@pytest.mark.parametrize("target", [b"caf\xe9", "café".encode()], ids=["latin1", "utf8"])
+def test_backup_warns_exactly_when_it_loses_link_target(
+    version: str, target: bytes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    link = os.fsdecode(b"logs/\xff")
+    with backup_job(version, monkeypatch, is_root=False) as job:
+        (job.volume / "logs").mkdir()
+        os.symlink(target, job.volume / link)
+        job.save()
+        has_warning = f"{LINK_WARNING} such as {link!r}" in capsys.readouterr().out
+        restored = job.volume.with_name("restored")
+        restore_snapshot(job.repository(), restored, SnapshotSelector(), verify=False)
+        assert has_warning == (os.fsencode(os.readlink(restored / link)) != target)
+        assert not (has_warning and version == "newest")
 
 
 def test_restore_changes_nothing_unless_it_succeeds(version: str, monkeypatch: pytest.MonkeyPatch) -> None:

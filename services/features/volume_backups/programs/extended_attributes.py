@@ -40,8 +40,7 @@ def may_lack_attributes(repository: ResticRepository, top: Path) -> bool:
     """
     if os.geteuid() == 0:
         return False
-    version = re.search(r"(\d+)\.(\d+)", repository.run("version"))
-    is_old = version is None or (int(version[1]), int(version[2])) < _KEEPS_ATTRIBUTES
+    is_old = repository.is_restic_older(_KEEPS_ATTRIBUTES)
     read_only = (inode for inode in walk(top, at_rest=True) if not inode.status.st_mode & stat.S_IWUSR)
     try:
         return any(is_old or _ACL in list_portable_xattr_names(inode.descriptor) for inode in read_only)

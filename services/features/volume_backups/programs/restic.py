@@ -509,6 +509,11 @@ class ResticRepository:
                 return record
         return _IntegrityCheckRecord()
 
+    def is_restic_older(self, version: tuple[int, int]) -> bool:
+        """Return whether restic's version is lower than ``version``, or unknown."""
+        found = re.search(r"(\d+)\.(\d+)", self.run("version"))
+        return found is None or (int(found[1]), int(found[2])) < version
+
     def is_damaged(self, listing: SnapshotListing) -> bool:
         """Return whether a check on any node found damage, and no check of all data has passed since."""
         return bool(listing.damage_markers) or not self.read_last_integrity_check().passed

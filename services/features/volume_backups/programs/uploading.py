@@ -47,6 +47,7 @@ from swarmbus.features.volume_backups.programs.change_detection import (
     write_upload_record,
 )
 from swarmbus.features.volume_backups.programs.database_files import describe_databases, find_databases
+from swarmbus.features.volume_backups.programs.link_targets import check_link_targets
 from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, SnapshotListing
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
 from swarmbus.features.volume_backups.programs.upload_slots import count_upload_slots, hold_upload_slot
@@ -185,6 +186,8 @@ def _upload(
     leftovers = [each for each in listing.leftovers if _is_abandoned(each, bookmarks, now)]
     listing = msgspec.structs.replace(listing, leftovers=leftovers)
     problems = list(_check_and_prune_repository(repository, listing, snapshot, saved_volume, keep, now))
+    if not repository.is_archive:
+        problems.extend(check_link_targets(repository, directory))
     branches = list_open_branches(each for each in listing.backups if each.series == snapshot.series)
     if others := [each.head for each in branches if snapshot not in each.snapshots]:
         problems.append(format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at)))
