@@ -9,6 +9,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 
 import pytest
 
@@ -71,6 +72,12 @@ def test_restored_tree_matches_backed_up_tree(
         differences = [
             each for each in tree_differences(source, restored, holes=False) if not each.startswith(unlinked)
         ]
+        copies = file_trees.read_link_targets(restored)
+        differences += [
+            f"the UTF-8 target of {path!r} changed"
+            for path, target in file_trees.read_link_targets(source).items()
+            if copies.get(path) != target and target.decode(errors="replace").encode() == target
+        ]
         assert not differences, "\n".join((f"replay with TEST_SEED={seed}", *differences))
         if version == "newest":
             assert (restored / "disk.img").stat().st_blocks * 512 < 1 << 20
@@ -90,6 +97,22 @@ def test_backup_warns_exactly_when_it_loses_link_target(
         restore_snapshot(job.repository(), restored, SnapshotSelector(), verify=False)
         assert has_warning == (os.fsencode(os.readlink(restored / link)) != target)
         assert not (has_warning and version == "newest")
+
+
+def test_newer_restic_stores_link_target_in_existing_repository(
+    version: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    newest = Path(find_restic("newest")).read_bytes()
+    with backup_job(version, monkeypatch, is_root=True) as job:
+        os.symlink(b"caf\xe9", job.volume / "link")
+        job.save()
+        capsys.readouterr()
+        (job.base_dir / "bin" / "restic").write_bytes(newest)
+        job.save()
+        assert LINK_WARNING not in capsys.readouterr().out
+        restored = job.volume.with_name("restored")
+        restore_snapshot(job.repository(), restored, SnapshotSelector(), verify=True)
+        assert file_trees.read_link_targets(restored) == {b"/link": b"caf\xe9"}
 
 
 def test_restore_changes_nothing_unless_it_succeeds(version: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -247,6 +247,13 @@ def tree_differences(source: Path, copy: Path, *, holes: bool = True) -> list[st
         return found + ([] if _tar(source) == _tar(copy) else ["the tar archives of the trees differ"])
 
 
+def read_link_targets(top: Path) -> dict[bytes, bytes]:
+    """Return the target of each symbolic link in a tree, by its relative path."""
+    with _readable(top) as statuses:
+        links = (path for path, status in statuses.items() if stat.S_ISLNK(status.st_mode))
+        return {path: os.readlink(os.fsencode(top) + path) for path in links}
+
+
 @contextmanager
 def _readable(top: Path) -> Iterator[dict[bytes, os.stat_result]]:
     """Give an ordinary user access to a whole tree temporarily. Yields the original status of each relative path."""

@@ -15,8 +15,7 @@ _KEEPS_ANY_TARGET: Final = (0, 16)
 
 def check_link_targets(repository: ResticRepository, top: Path) -> Iterator[str]:
     """Yield a warning if this restic can't store the target of a link in ``top``."""
-    link = next(_iter_non_utf8_links(top), None)
-    if link is not None and repository.is_restic_older(_KEEPS_ANY_TARGET):
+    if repository.is_restic_older(_KEEPS_ANY_TARGET) and (link := next(_iter_non_utf8_links(top), None)):
         yield (
             f"the backup has wrong targets for symbolic links such as {os.path.relpath(link, top)!r}, "
             "because they are not UTF-8: install restic 0.16 or later on the node"
@@ -24,6 +23,7 @@ def check_link_targets(repository: ResticRepository, top: Path) -> Iterator[str]
 
 
 def _iter_non_utf8_links(top: Path) -> Iterator[str]:
+    """Read only directories and links. A walk that gets the status of each file takes three times as long."""
     pending = [str(top)]
     while pending:
         # A running task can remove any entry.
