@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 from tempfile import mkdtemp
@@ -11,6 +13,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.features.applications.builders.python.project_files import format_lock_hint
 from swarmbus.features.applications.builders.python.resolver import Resolver
 from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.operations.packages.python_target import Target
@@ -28,8 +31,8 @@ class Project:
         self.top, self.file = top, file
         self.pins: dict[str, str] = {}
 
-    def publish(self, name: str, version: str) -> None:
-        write_wheel(self.top, name, "", version=version)
+    def publish(self, name: str, version: str, metadata: str = "") -> None:
+        write_wheel(self.top, name, "", version=version, metadata=metadata)
         links = (f'<a href="{each.as_uri()}">{each.name}</a>' for each in (self.top / "wheels").glob(f"{name}-*"))
         (self.top / "index" / name).mkdir(parents=True, exist_ok=True)
         (self.top / "index" / name / "index.html").write_text("".join(links))
@@ -64,6 +67,25 @@ def test_package_keeps_version_until_update_or_new_requirements(project: Project
     project.publish("greet", "3.0")
     assert project.resolve() == ["greet 2.0"]
     assert project.resolve("greet>0") == ["greet 3.0"]
+
+
+@pytest.mark.parametrize("project", ["requirements.txt"], indirect=True)
+def test_lock_command_selects_packages_for_application_and_keeps_file_on_failure(project: Project) -> None:
+    def lock() -> int:
+        variables = {**os.environ, "PATH": f"{Path(find_uv()).parent}:{Path(sys.executable).parent}:/usr/bin:/bin"}
+        command = format_lock_hint(file, newer).split("`")[1]
+        return subprocess.run(["sh", "-c", command], cwd=project.top, env=variables, check=False).returncode
+
+    newer, file = f"3.{sys.version_info.minor + 1}", project.top / "requirements.txt"
+    file.write_text("greet>=2,<3\n")
+    assert lock() != 0
+    assert file.read_text() == "greet>=2,<3\n"
+    project.publish("greet", "2.0", f"Requires-Python: >={newer}\n")
+    assert lock() == 0
+    assert "greet==2.0" in file.read_text().splitlines()
+    assert format_lock_hint(file, newer).startswith("make sure that requirements.in lists all packages")
+    assert lock() == 0
+    assert file.with_suffix(".in").read_text() == "greet>=2,<3\n"
 
 
 def test_resolution_is_cached_across_checkouts_but_pins_take_precedence(project: Project) -> None:

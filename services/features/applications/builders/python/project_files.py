@@ -145,3 +145,17 @@ def read_toml(file: Path) -> dict[str, Any]:
 
 def read_project_text(file: Path) -> str:
     return read_user_file(file, file.name)
+
+
+def format_lock_hint(file: Path, python_version: str) -> str:
+    """Return the remedy for unpinned packages, or an empty string. If its command fails, the file is unchanged."""
+    # By default, uv selects packages for the Python version and the platform of the user's computer.
+    command = f"uv pip compile requirements.in -o requirements.txt --universal --python-version {python_version}"
+    commands = {
+        "Pipfile": "pipenv lock",
+        "requirements.in": command,
+        "requirements.txt": f"cp requirements.txt requirements.in && {command}",
+    }
+    if file.name == "requirements.txt" and file.with_name("requirements.in").exists():
+        return f"make sure that requirements.in lists all packages, and run `{command}`"
+    return f"`{commands[file.name]}` pins them" if file.name in commands else ""

@@ -32,6 +32,7 @@ from swarmbus.features.applications.builders.python.project_files import (
     find_dependency_file,
     find_project_directory,
     find_unlocked_file,
+    format_lock_hint,
     is_lock_file,
     read_project_text,
 )
@@ -55,11 +56,6 @@ from swarmbus.operations.packages.build_tools import ensure_uv
 from swarmbus.operations.packages.python_target import Target
 
 _LISTED_MAX: Final = 5
-_LOCK_COMMANDS: Final = {
-    "Pipfile": "pipenv lock",
-    "requirements.in": "uv pip compile requirements.in -o requirements.txt",
-    "requirements.txt": "mv requirements.txt requirements.in && uv pip compile requirements.in -o requirements.txt",
-}
 _SERVERS: Final = {
     **{name: name for name in ("gunicorn", "uvicorn", "hypercorn", "daphne", "granian", "uwsgi")},
     "waitress-serve": "waitress",
@@ -220,8 +216,8 @@ def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterato
         yield f"{name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
     elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
         listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
-        hint = f"\n  hint: `{_LOCK_COMMANDS[name]}` pins them" if name in _LOCK_COMMANDS else ""
-        yield f"{name} does not pin {listed}: {risk}{hint}"
+        hint = format_lock_hint(resolver.file, target.minor_version) if resolver.file else ""
+        yield f"{name} does not pin {listed}: {risk}" + (f"\n  hint: {hint}" if hint else "")
 
 
 _RUNS_PYTHON = re.compile(r"\bpython[\d.]*\b|\.py\b")
