@@ -326,21 +326,22 @@ def test_probe_result_is_rejected_if_it_suggests_a_variable_that_selects_code(na
 MANAGE = "import os, django\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')"
 SQLITE = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db.sqlite3'}}\n"
 POSTGRES = "DATABASES = {'default': dict(ENGINE='django.db.backends.postgresql', %s)}\n"
+HOSTED = f"{SAFE}{SQLITE}if 'DYNO' in os.environ: " + POSTGRES % "HOST=os.getenv('DB_HOST')"
 CREATE, MIGRATE = "db create shop_db --attach shop", "RELEASE_COMMAND='python manage.py migrate --noinput'"
 
 
 @pytest.mark.parametrize(
-    ("settings", "has_worked", "expected"),
+    ("settings", "facts", "expected"),
     [
         (
             "import os\nSECRET_KEY = os.environ['SECRET_KEY']\nALLOWED_HOSTS = os.getenv('HOSTS', '').split()\n"
             "while not os.environ['REGION']: pass\nos.getenv('OPTIONAL')\nopen('written', 'w')",
-            False,
+            {},
             [NEW_KEY, "HOSTS=shop.test", "REGION=VALUE"],
         ),
         (
             LITERALS + SQLITE,
-            False,
+            {},
             [
                 f"DJANGO_{NEW_KEY}",
                 "DJANGO_ALLOWED_HOSTS=shop.test",
@@ -352,15 +353,22 @@ CREATE, MIGRATE = "db create shop_db --attach shop", "RELEASE_COMMAND='python ma
         (
             f"{SAFE}{SQLITE}if os.getenv('DB_HOST'): "
             + POSTGRES % "HOST=os.getenv('DB_HOST'), NAME=os.environ['DB_NAME']",
-            False,
+            {},
             [CREATE + " --env 'DB_HOST={host}' --env 'DB_NAME={name}'", MIGRATE],
         ),
-        (SAFE + POSTGRES % "HOST='localhost'", False, [CREATE, "OVERRIDE_SETTINGS=DATABASES", MIGRATE]),
-        (SAFE + SQLITE.replace("'db.sqlite3'", "os.environ['DATA'] + '/db'"), False, ["DATA=VALUE"]),
-        (SAFE + POSTGRES % "HOST='localhost'", True, []),
-        (SAFE + POSTGRES % "HOST='db.example.org'", False, []),
-        (SAFE + "INSTALLED_APPS = ['django.contrib.staticfiles']", False, ["ENABLE_WHITENOISE=1"]),
-        ("import os\nos.getenv('UNRELATED')\nimport absent", False, None),
+        (SAFE + POSTGRES % "HOST='localhost'", {}, [CREATE, "OVERRIDE_SETTINGS=DATABASES", MIGRATE]),
+        (SAFE + SQLITE.replace("'db.sqlite3'", "os.environ['DATA'] + '/db'"), {}, ["DATA=VALUE"]),
+        (HOSTED, {}, [CREATE + " --env 'DB_HOST={host}'", "DYNO=true", MIGRATE]),
+        (HOSTED, {"has_worked": True}, [MIGRATE, "PERSISTENT_PATHS=db.sqlite3"]),
+        (HOSTED, {"can_create_databases": False}, [MIGRATE, "PERSISTENT_PATHS=db.sqlite3"]),
+        (HOSTED, {"persistent_paths": ("db.sqlite3",)}, [MIGRATE]),
+        (HOSTED, {"has_mounts": True}, [MIGRATE]),
+        (HOSTED, {"has_unsaved_data": True}, ["PERSISTENT_PATHS=db.sqlite3 && swarmctl deploy --name shop", MIGRATE]),
+        (f"{SAFE}{SQLITE}os.getenv('DYNO')", {}, [MIGRATE, "PERSISTENT_PATHS=db.sqlite3"]),
+        (SAFE + POSTGRES % "HOST='localhost'", {"has_worked": True}, []),
+        (SAFE + POSTGRES % "HOST='db.example.org'", {}, []),
+        (SAFE + "INSTALLED_APPS = ['django.contrib.staticfiles']", {}, ["ENABLE_WHITENOISE=1"]),
+        ("import os\nos.getenv('UNRELATED')\nimport absent", {}, None),
     ],
 )
 def test_setup_follows_loaded_settings(
@@ -368,7 +376,7 @@ def test_setup_follows_loaded_settings(
     packages: Path,
     monkeypatch: pytest.MonkeyPatch,
     settings: str,
-    has_worked: bool,
+    facts: dict[str, object],
     expected: list[str] | None,
 ) -> None:
     files = {
@@ -384,7 +392,7 @@ def test_setup_follows_loaded_settings(
     monkeypatch.setattr(settings_probe, "prepare_python", lambda _: toolchain)
     unused = dict.fromkeys(("cache", "clock", "report", "choose_architectures"), Mock())
     request = BuildRequest(directory=tmp_path, files=list(files), start_commands=["gunicorn shop.wsgi"], **unused)
-    state = AppState("shop", host="shop.test", url="http://shop.test", has_worked=has_worked)
+    state = AppState("shop", host="shop.test", url="http://shop.test", **facts)
     needs = django_settings.load_django_needs(request, detect_needs(tmp_path, {"web": "gunicorn"}), state)
     items = needs and plan_setup(needs, AppManifest(), state).items
     assert (needs and [x.remedy.removeprefix("swarmctl ").removeprefix("env set shop ") for x in items]) == expected

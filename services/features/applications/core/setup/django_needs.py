@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from swarmbus.features.applications.core.app_settings import OVERRIDABLE, EffectiveSettings
+from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.applications.detection.needs.data_risks import is_remote_address
 from swarmbus.features.applications.detection.needs.model import AppNeeds, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import (
@@ -28,12 +29,23 @@ _LOADS_MAX: Final = 40
 _TRIAL: Final = {"host": TRIAL_HOST, "port": "1", "name": "trial", "user": "trial", "password": "trial"}
 _HOST_FORMATS: Final = {"commas": "{host}", "spaces": "{host} {host}", "json": '["{host}"]', "url": "{url}"}
 _ALWAYS_SET: Final = re.compile(r"(?:DJANGO_)?(?:SECRET_KEY|CSRF_TRUSTED_ORIGINS)")
+_PLATFORM_VARIABLE: Final = re.compile(r"DYNO|RENDER|(?:IS_|ON_)?HEROKU")
 Load = Callable[[Mapping[str, str]], EffectiveSettings]
 """Loads the settings with additional variables, which don't replace the application's own."""
 
 
-def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool) -> AppNeeds | None:
-    """Return the needs that the settings confirm, or None if no trial values make them load."""
+def may_switch_database(state: AppState) -> bool:
+    """Return whether a setup can create a database, and the application has no place for data that it would hide."""
+    has_storage = state.has_volumes or state.has_mounts or state.persistent_paths
+    has_data = state.has_worked or state.has_unsaved_data or state.unsaved_files
+    return state.can_create_databases and not (has_storage or has_data)
+
+
+def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool, may_switch: bool = False) -> AppNeeds | None:
+    """Return the needs that the settings confirm, or None if no trial values make them load.
+
+    With ``may_switch``, the needs can include a variable that makes the settings use PostgreSQL instead of SQLite.
+    """
     required: dict[str, str] = {}
     plain = settings = _load_with_required(load, required, {})
     address: dict[str, str] = {}
@@ -46,6 +58,12 @@ def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool) -> AppNee
     is_reached = "postg" in settings.database[0] and {*settings.database[1:]} <= {"", *_TRIAL.values()}
     settings = settings if is_reached else plain
     engine, _, host = plain.database[:3]
+    has_file = plain.sqlite_file and {*re.split(r"[/.]", plain.sqlite_file)}.isdisjoint(required.values())
+    sqlite_files = (plain.sqlite_file,) if has_file else ()
+    may_switch = may_switch and "sqlite" in engine and not is_reached and _has_postgres(declared)
+    for name in filter(_PLATFORM_VARIABLE.fullmatch, plain.read if may_switch else ()):
+        if hosted := _observe_hosted_needs(load, declared, name):
+            return hosted._replace(sqlite_files=sqlite_files)
     is_fixed = not is_reached and "postg" in engine and not has_worked and not is_remote_address(host)
     databases = [each for each in declared.databases if each.kind is DatabaseKind.MYSQL and "mysql" in engine]
     databases = [each._replace(variables=map_database_variables(each.kind, plain.read)) for each in databases]
@@ -57,13 +75,23 @@ def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool) -> AppNee
         databases.append(DatabaseNeed(DatabaseKind.REDIS, _SOURCE, redis, is_optional=not plain.uses_redis))
     variables = {each.name: each for each in _list_variables(settings, required, has_fixed_database=is_fixed)}
     is_elsewhere = "sqlite" not in engine and host not in {"", TRIAL_HOST} and (has_worked or is_remote_address(host))
-    has_file = plain.sqlite_file and {*re.split(r"[/.]", plain.sqlite_file)}.isdisjoint(required.values())
     return declared._replace(
         databases=tuple(databases),
         variables=tuple(each for each in variables.values() if is_variable_name(each.name)),
-        sqlite_files=(plain.sqlite_file,) if has_file else (),
+        sqlite_files=sqlite_files,
         remote_kinds=tuple(DatabaseKind) if is_elsewhere else (DatabaseKind.REDIS,),
     )
+
+
+def _observe_hosted_needs(load: Load, declared: AppNeeds, name: str) -> AppNeeds | None:
+    """Return the needs of settings that use PostgreSQL only if they find a hosting platform's variable."""
+    flag = VariableNeed(name, VariableRole.PRODUCTION, _SOURCE, "true")
+    needs = observe_needs(lambda variables: load({name: flag.value, **variables}), declared, has_worked=False)
+    return needs._replace(variables=(*needs.variables, flag)) if needs and _has_postgres(needs) else None
+
+
+def _has_postgres(needs: AppNeeds) -> bool:
+    return any(each.kind is DatabaseKind.POSTGRES for each in needs.databases)
 
 
 def _load_with_required(load: Load, required: dict[str, str], address: Mapping[str, str]) -> EffectiveSettings:

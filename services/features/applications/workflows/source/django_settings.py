@@ -17,7 +17,7 @@ from swarmbus.features.applications.cluster_builds.jobs import ProbeOutput, enco
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables, start_source_job
 from swarmbus.features.applications.core.app_settings import EffectiveSettings
-from swarmbus.features.applications.core.setup.django_needs import TRIAL_HOST, observe_needs
+from swarmbus.features.applications.core.setup.django_needs import TRIAL_HOST, may_switch_database, observe_needs
 from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.applications.detection.command_tokens import list_command_lines
 from swarmbus.features.applications.detection.needs.model import AppNeeds
@@ -140,6 +140,7 @@ def _observe(probe: Probe, request: BuildRequest, declared: AppNeeds, state: App
     def load(trial: Mapping[str, str]) -> EffectiveSettings:
         return parse_probe_output((probe(trial) or b"") if trial else first) or EffectiveSettings(kind="unloadable")
 
-    if (needs := observe_needs(load, declared, has_worked=state.has_worked)) is None:
+    needs = observe_needs(load, declared, has_worked=state.has_worked, may_switch=may_switch_database(state))
+    if needs is None:
         request.report(_NOT_LOADED)
     return needs
