@@ -101,6 +101,11 @@ def list_published_addresses(
         )
 
 
+def has_tls_port(addresses: Iterable[PublishedAddress]) -> bool:
+    """Return whether a service's redirect to HTTPS is expected."""
+    return any(is_tls(each.port.ingress) for each in addresses)
+
+
 def choose_node(nodes: Sequence[Node], constraints: tuple[str, ...], preferred: Container[NodeId]) -> Node | None:
     """Return a ready node that serves a port: a preferred one if possible, or else a manager.
 

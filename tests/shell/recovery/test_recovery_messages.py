@@ -21,6 +21,8 @@ from swarmbus.features.volume_backups.workflows import backup, recovery_parts
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.objects import Service, TaskStatus
+from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.issues import Issue
@@ -29,6 +31,7 @@ from tests.shell.recovery.test_recover_command import PROGRESS, REQUEST
 from tests.support.running import run_async
 from tests.support.simulated.convergence import a_node
 from tests.unit.recovery.test_enabled_backups import Cluster
+from tests.unit.releases.test_https_hint import web_endpoint
 
 ERROR = "this node lacks the data that the service had in /srv on node n1"
 REJECTED = Mock(id="t", slot=1, status=TaskStatus(state=TaskState.REJECTED, error=ERROR))
@@ -68,6 +71,20 @@ def test_missing_host_directory_is_reported_immediately_and_once(client: AsyncMo
     assert remark.is_failure
     assert "mkdir -p /srv" in remark.remedy
     assert not recover_run.list_gap_remarks([BackupGap(kind="host-directory", name="/srv", problem="gap")], [remark])
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_redirect_to_https_is_reported_only_without_tls_port(
+    client: AsyncMock, monkeypatch: pytest.MonkeyPatch, has_tls: bool
+) -> None:
+    async def respond(_: object, address: PublishedAddress, path: str) -> HttpResult:
+        return HttpResult(path, 200) if address.scheme == "https" else HttpResult(path, 301, needs_https=True)
+
+    monkeypatch.setattr(recover_checks._ServiceCheck, "_check_site", respond)
+    client.services.get.return_value = replace(client.services.get.return_value, endpoint=web_endpoint(has_tls=has_tls))
+    result = verify(client)[0]
+    assert len(result.sites) == 1 + has_tls
+    assert ["redirects to HTTPS" in each.text for each in result.remarks] == [True] * (not has_tls)
 
 
 def test_verification_stops_when_task_needs_user(client: AsyncMock) -> None:

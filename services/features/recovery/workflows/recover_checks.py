@@ -25,7 +25,7 @@ from swarmbus.kit.model.networking.ingress import WILDCARD, is_tls
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.port_responses import GUESS_TIMEOUT_S, RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
-from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, list_published_addresses
+from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, has_tls_port, list_published_addresses
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
@@ -81,7 +81,7 @@ class _ServiceCheck:
                 url = f"{address.scheme}://{address.authority}{address.path}" if address.is_http else address.authority
                 is_serving = result.is_conclusive and not result.problem
                 self.sites.append(SiteResult(service=service.name, url=url, result=str(result), is_serving=is_serving))
-                if not is_serving and not problem:
+                if not (is_serving or problem or (result.needs_https and has_tls_port(addresses))):
                     hint = result.format_host_hint(address, [x.host_setting for x in load_parts(ReleaseChecksPart)])
                     self._report(
                         f"{service.name} at {url}: {result.problem or result}", hint, is_certain=result.is_error

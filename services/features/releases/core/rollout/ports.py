@@ -29,7 +29,7 @@ from swarmbus.kit.model.port_responses import (
     HttpResult,
     Reach,
 )
-from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
+from swarmbus.kit.model.published_addresses import PublishedAddress, has_tls_port, list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
 from swarmbus.kit.model.workloads.completion import has_health_check
@@ -37,6 +37,7 @@ from swarmbus.kit.model.workloads.completion import has_health_check
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
 _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
+_HTTPS_HINT: Final = "run `swarmctl app domain add HOST`, or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
 
 
 class HostRules(NamedTuple):
@@ -225,6 +226,9 @@ class PortChecks:
             is_good = result.is_accepted or 0 < result.status < HTTPStatus.BAD_REQUEST
             is_old = result.is_error and port.before == result.reach
             yield f"{'' if is_good else 'warning: '}{self._describe(port)}{', as before this release' if is_old else ''}"
+            if result.needs_https and not has_tls_port(self._addresses):
+                yield f"warning: {name} requires HTTPS, so browsers can't open it on this port"
+                yield f"  hint: {_HTTPS_HINT}"
             yield from _list_hints(port.address, result, self._hosts, is_old=is_old)
 
     def list_addresses(self) -> Iterator[PublishedAddress]:
@@ -249,9 +253,6 @@ class PortChecks:
 
 
 def _list_hints(address: PublishedAddress, result: HttpResult, hosts: HostRules, *, is_old: bool) -> Iterator[str]:
-    if result.needs_https:
-        yield f"warning: {address.service} requires HTTPS, so browsers can't open it on this port"
-        yield "  hint: run `swarmctl app domain add HOST`, or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
     if hint := result.format_host_hint(address, hosts.settings):
         yield f"  hint: {hint}"
     if result.is_error and not is_old:

@@ -1,0 +1,30 @@
+"""Tests that a release suggests a domain only if a service that redirects to HTTPS has no port for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmbus.features.releases.core.rollout.ports import HostRules, PortChecks
+from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.kit.model.objects import Endpoint, Service
+from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, PortConfig, ServiceSpec
+
+
+def web_endpoint(*, has_tls: bool) -> Endpoint:
+    ingress = IngressConfig(http=HttpConfig(hosts=("shop.test",)), tls_secret="shop")
+    secure = PortConfig(target_port=80, published_port=443, ingress=ingress)
+    return Endpoint(ports=(PortConfig(target_port=80, published_port=30000), *[secure] * has_tls))
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_redirect_to_https_needs_domain_only_without_tls_port(has_tls: bool) -> None:
+    spec = ServiceSpec(annotations=Annotations(name="web"))
+    service = Service(id="s", spec=spec, endpoint=web_endpoint(has_tls=has_tls))
+    checks = PortChecks(service, (), ReleasePlan(stack="shop", check_path="/"), {}, hosts=HostRules(), is_new=True)
+    for probe in list(checks.plan_probes(0.0, ["t"], None)):
+        is_plain = probe.address.scheme == "http"
+        checks.record(0.0, probe, HttpResult("/", 301 if is_plain else 200, needs_https=is_plain))
+    report = "\n".join(checks.report())
+    assert "301" in report
+    assert ("warning: web requires HTTPS" in report) == ("app domain add" in report) == (not has_tls)
