@@ -135,7 +135,7 @@ def _build_with_extras(
         target = next(iter(plans.values())).target
         warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
         warnings += tuple(_warn_about_package_versions(resolver))
-        advice = () if resolver.date else tuple(_warn_about_unpinned_packages(resolver, target))
+        advice = () if resolver.date else tuple(_warn_about_unpinned_packages(resolver, target, request.directory))
     if EXTRAS_VARIABLE not in request.env:
         warnings += tuple(_warn_about_production_extras(selected, extras))
     source = " with ".join(filter(None, (file.name if file else "", ", ".join(each.name for each in selected))))
@@ -210,14 +210,16 @@ def _warn_about_package_versions(resolver: Resolver) -> Iterator[str]:
         )
 
 
-def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
-    name, risk = resolver.file.name if resolver.file else "", "a later deployment may get different versions"
-    if name == PYPROJECT:
-        yield f"{name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
-    elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
+def _warn_about_unpinned_packages(resolver: Resolver, target: Target, directory: Path) -> Iterator[str]:
+    if (file := resolver.file) is None:
+        return
+    lists, risk = resolver.read_lists(target), "a later deployment may get different versions"
+    if file.name == PYPROJECT:
+        yield f"{file.name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
+    elif loose := [package for each in lists for package in each.list_unpinned_packages()]:
         listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
-        hint = format_lock_hint(resolver.file, target.minor_version) if resolver.file else ""
-        yield f"{name} does not pin {listed}: {risk}" + (f"\n  hint: {hint}" if hint else "")
+        hint = format_lock_hint(file, directory.resolve(), target.minor_version, lists)
+        yield f"{file.name} does not pin {listed}: {risk}\n  hint: {hint}"
 
 
 _RUNS_PYTHON = re.compile(r"\bpython[\d.]*\b|\.py\b")
