@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 from tempfile import mkdtemp
@@ -13,9 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.applications.builders.python.project_files import find_dependency_file, format_lock_hint
-from swarmbus.features.applications.builders.python.requirements_file import read_requirements_file
 from swarmbus.features.applications.builders.python.resolver import Resolver
+from swarmbus.features.applications.builders.python.toolchain import _warn_about_unpinned_packages
 from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import find_uv
@@ -23,6 +20,7 @@ from tests.support.inputs.source_apps import create_build_request
 from tests.support.third_party.python_trees import write_wheel
 
 pytestmark = pytest.mark.skipif(not find_uv(), reason="needs uv")
+TARGET = Target(version=sys.version_info[:3], architecture="x86_64", abi="cp3")
 
 
 class Project:
@@ -44,8 +42,7 @@ class Project:
         request = create_build_request(checkout or scratch, {self.file: text})
         request = replace(request, cache=self.top / "cache", pins=self.pins, **fields)
         workspace, self.pins = Workspace(request, scratch, request.directory), {}
-        target = Target(version=sys.version_info[:3], architecture="x86_64", abi="cp3")
-        found = Resolver(workspace, request.directory / self.file).resolve(target, Path(sys.executable))
+        found = Resolver(workspace, request.directory / self.file).resolve(TARGET, Path(sys.executable))
         self.pins = workspace.pins
         return [each.label for each in found.packages]
 
@@ -70,51 +67,17 @@ def test_package_keeps_version_until_update_or_new_requirements(project: Project
     assert project.resolve("greet>0") == ["greet 3.0"]
 
 
-def run_lock_hint(file: Path, directory: Path, version: str = "3.11") -> bool:
-    """Run the command of the remedy for unpinned packages, if there is one. Return whether it succeeded."""
-    variables = {**os.environ, "PATH": f"{Path(find_uv()).parent}:{Path(sys.executable).parent}:/usr/bin:/bin"}
-    parts = format_lock_hint(file, directory, version, [read_requirements_file(file, directory)]).split("`")
-    return (
-        len(parts) > 1
-        and not subprocess.run(["sh", "-c", parts[1]], cwd=directory, env=variables, check=False).returncode
-    )
+@pytest.mark.parametrize("name", ["requirements.txt", "requirements.in", "requirements/production.txt"])
+def test_remedy_for_unpinned_packages_works_without_command_that_rewrites_file(tmp_path: Path, name: str) -> None:
+    def warn(text: str) -> list[str]:
+        request = create_build_request(tmp_path, {name: text})
+        resolver = Resolver(Workspace(request, tmp_path, request.directory), request.directory / name)
+        return list(_warn_about_unpinned_packages(resolver, TARGET))
 
-
-@pytest.mark.parametrize("project", ["requirements.txt"], indirect=True)
-def test_lock_command_selects_packages_for_application_and_keeps_file_on_failure(project: Project) -> None:
-    newer, file = f"3.{sys.version_info.minor + 1}", project.top / "requirements.txt"
-    file.write_text("greet>=2,<3\n")
-    assert not run_lock_hint(file, project.top, newer)
-    assert file.read_text() == "greet>=2,<3\n"
-    file.with_suffix(".in").unlink()
-    project.publish("greet", "2.0", f"Requires-Python: >={newer}\n")
-    assert run_lock_hint(file, project.top, newer)
-    assert "greet==2.0" in file.read_text().splitlines()
-    run_lock_hint(file, project.top, newer)
-    assert file.with_suffix(".in").read_text() == "greet>=2,<3\n"
-
-
-@pytest.mark.parametrize("project", ["requirements.txt", "requirements.in"], indirect=True)
-@pytest.mark.parametrize("line", ["-i {index}", "--extra-index-url {index}", "--no-index\n-f wheels", "-r sources.txt"])
-def test_lock_command_never_drops_package_sources(project: Project, line: str) -> None:
-    index, file = (project.top / "index").as_uri(), project.top / project.file
-    (project.top / "sources.txt").write_text(f"--index-url {index}\n")
-    file.write_text(f"{line.format(index=index)}\ngreet\n")
-    options = read_requirements_file(file, project.top).options
-    run_lock_hint(file, project.top)
-    assert (
-        read_requirements_file(find_dependency_file(project.top, commands=["python"]), project.top).options == options
-    )
-
-
-@pytest.mark.parametrize("project", ["requirements.txt"], indirect=True)
-def test_lock_command_never_overwrites_files_of_another_directory(project: Project) -> None:
-    files = {"docs/requirements.txt": "greet\n", "requirements.in": "greet<2\n", "requirements.txt": "greet==1.0\n"}
-    (project.top / "docs").mkdir()
-    for name, text in files.items():
-        (project.top / name).write_text(text)
-    run_lock_hint(project.top / "docs/requirements.txt", project.top)
-    assert {name: (project.top / name).read_text() for name in files} == files
+    (warning,) = warn("greet\n")
+    assert "does not pin greet" in warning
+    assert "`" not in warning
+    assert warn(warning.split()[-1].replace("NAME", "greet")) == []
 
 
 def test_resolution_is_cached_across_checkouts_but_pins_take_precedence(project: Project) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from swarmbus.features.applications.builders.python.requirements_file import RequirementList
 from swarmbus.features.applications.detection.python import find_supplied_servers
 from swarmbus.features.applications.detection.source_tree import find_source_files, list_parents
 from swarmbus.kit.errors import InvalidArgument
@@ -146,18 +145,3 @@ def read_toml(file: Path) -> dict[str, Any]:
 
 def read_project_text(file: Path) -> str:
     return read_user_file(file, file.name)
-
-
-def format_lock_hint(file: Path, directory: Path, python_version: str, lists: Sequence[RequirementList]) -> str:
-    """Return the remedy for unpinned packages. A command runs in ``directory``, and keeps the file if it fails."""
-    # By default, uv selects packages for the Python version and the platform of the user's computer.
-    command = f"uv pip compile requirements.in -o requirements.txt --universal --python-version {python_version}"
-    commands = {"Pipfile": "pipenv lock"}
-    # uv's output omits options and hashes. Without its index, a private name could install an unrelated public package.
-    if not any(each.options or each.hashes for each in lists):
-        commands["requirements.in"] = command
-        if not file.with_name("requirements.in").exists():
-            commands["requirements.txt"] = f"cp requirements.txt requirements.in && {command}"
-    if file.parent == directory and file.name in commands:
-        return f"`{commands[file.name]}` pins them"
-    return "add an exact version to each of them, as in NAME==1.2.3"

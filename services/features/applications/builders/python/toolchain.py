@@ -32,7 +32,6 @@ from swarmbus.features.applications.builders.python.project_files import (
     find_dependency_file,
     find_project_directory,
     find_unlocked_file,
-    format_lock_hint,
     is_lock_file,
     read_project_text,
 )
@@ -135,7 +134,7 @@ def _build_with_extras(
         target = next(iter(plans.values())).target
         warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
         warnings += tuple(_warn_about_package_versions(resolver))
-        advice = () if resolver.date else tuple(_warn_about_unpinned_packages(resolver, target, request.directory))
+        advice = () if resolver.date else tuple(_warn_about_unpinned_packages(resolver, target))
     if EXTRAS_VARIABLE not in request.env:
         warnings += tuple(_warn_about_production_extras(selected, extras))
     source = " with ".join(filter(None, (file.name if file else "", ", ".join(each.name for each in selected))))
@@ -210,7 +209,7 @@ def _warn_about_package_versions(resolver: Resolver) -> Iterator[str]:
         )
 
 
-def _warn_about_unpinned_packages(resolver: Resolver, target: Target, directory: Path) -> Iterator[str]:
+def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
     if (file := resolver.file) is None:
         return
     lists, risk = resolver.read_lists(target), "a later deployment may get different versions"
@@ -218,7 +217,8 @@ def _warn_about_unpinned_packages(resolver: Resolver, target: Target, directory:
         yield f"{file.name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
     elif loose := [package for each in lists for package in each.list_unpinned_packages()]:
         listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
-        hint = format_lock_hint(file, directory.resolve(), target.minor_version, lists)
+        # Don't suggest `uv pip compile`. It drops private indexes, so a private name could install a public package.
+        hint = "run `pipenv lock`" if file.name == "Pipfile" else "add an exact version to each, as in NAME==1.2.3"
         yield f"{file.name} does not pin {listed}: {risk}\n  hint: {hint}"
 
 
