@@ -145,6 +145,13 @@ REGRESSIONS = (
     ),
     # -- autoscaling and releases
     _regression(
+        "services/dispatcher/shell/routing.py",
+        "a new leader counts an acknowledgment of the previous leader's route table",
+        "if ack.epoch > self._routes.builder.epoch:",
+        "if False:",
+        "shell/data_plane/test_late_acknowledgments.py::test_late_route_acknowledgment_does_not_cover_tables_of_new_leader",
+    ),
+    _regression(
         "services/dispatcher/core/autoscaling/report_gaps.py",
         "a service scales in on an average that lacks one gateway's load",
         "            self._overdue_at[node] = now\n",

@@ -272,6 +272,8 @@ class RoutingTablePublisher:
 
     async def acknowledge_routes(self, context: Context, ack: AckRoutes) -> Empty:
         """Record that a gateway has applied a table."""
+        if ack.epoch > self._routes.builder.epoch:  # It was meant for the previous leader.
+            return Empty()
         self._gateways.restore_gateway(NodeId(context.caller.node_id))
         self._gateways.record_route_table_ack(NodeId(context.caller.node_id), ack)
         self._wake()
@@ -298,6 +300,8 @@ class RoutingTablePublisher:
 
     async def acknowledge_overlays(self, context: Context, ack: AckOverlays) -> Empty:
         """Record that a node has applied an overlay table to its kernel."""
+        if ack.epoch > self._overlays.builder.epoch:  # It was meant for the previous leader.
+            return Empty()
         self._overlay_nodes.restore_gateway(NodeId(context.caller.node_id))
         self._overlays.record_ack(NodeId(context.caller.node_id), ack.epoch)
         self._wake()

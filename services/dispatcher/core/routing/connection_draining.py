@@ -16,6 +16,9 @@ Scaling in, canary releases, and start-first node drains stop healthy tasks unde
 Invariants:
 
 - A held task appears to its agent with the desired state RUNNING.
+- Each leader numbers its tables from zero, and managers forward a late acknowledgment to the new leader. So an
+  acknowledgment counts only if the gateway has connected to this leader, and this leader has published that epoch.
+  It doesn't name its leader, so a late one that meets both conditions still counts.
 - No task is held for longer than these timeouts plus its ``get_drain_timeout_s``.
 - A gateway that disconnected recently must still acknowledge. Its data plane, the processes that forward traffic, keeps
   running and using the last route table. While its node restarts, a task that has time to drain uses that time.
@@ -173,7 +176,8 @@ class ConnectionDraining:
         """Record that a gateway applied a table, and the connection counts of its draining tasks."""
         gateway = self._gateways.get(node)
         if gateway is not None:
-            gateway.epoch, gateway.is_restarting = max(gateway.epoch, ack.epoch), False
+            if not gateway.is_expected:  # Otherwise, it has no table from this leader yet.
+                gateway.epoch, gateway.is_restarting = max(gateway.epoch, ack.epoch), False
             gateway.connections = {task: count for task, count in ack.connections.items() if count}
             gateway.problems = ack.problems[:PROBLEMS_MAX]
 
