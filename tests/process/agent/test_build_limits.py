@@ -134,17 +134,18 @@ def test_build_is_stopped_at_limit(cluster: BuildCluster, script: str, memory: s
 
 
 def test_build_yields_cpu_to_services(cluster: BuildCluster) -> None:
-    spin = "for i in 1 2 3 4; do taskset -c 0 timeout {} sh -c 'while :; do :; done' >/dev/null 2>&1 & done"
+    spin = "for i in 1 2 3 4; do taskset -c 0 timeout 300 sh -c 'while :; do :; done' >/dev/null 2>&1 & echo $!; done"
     with start_build(cluster), expect_no_failed_request(cluster):
         directories = [cluster.node.state_dir / "worker/tasks" / list_tasks(cluster, x)[0].id for x in ("build", "web")]
         meters = [CgroupUsageFiles.find(read_task_processes(each).cgroups) for each in directories]
-        with ThreadPoolExecutor(1) as thread:
-            service = thread.submit(run, cluster, f"{spin.format(8)}; wait", "web")
-            run(cluster, spin.format(30))
+        spinners = run(cluster, spin, "web").split()  # They start first, so that the build never has the CPU to itself.
+        try:
+            run(cluster, spin)
             start = [each.read_cpu_seconds() for each in meters]
-            limit = start[1] + 0.5
-            wait_until(lambda: service.done() or meters[1].read_cpu_seconds() > limit, "the service uses the CPU")
+            wait_until(lambda: meters[1].read_cpu_seconds() > start[1] + 1, "the service uses the CPU")
             build_s, service_s = (each.read_cpu_seconds() - before for each, before in zip(meters, start, strict=True))
+        finally:
+            run(cluster, f"kill {' '.join(spinners)}", "web")
         assert build_s < service_s / 4
 
 
