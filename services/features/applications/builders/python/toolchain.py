@@ -212,10 +212,10 @@ def _warn_about_package_versions(resolver: Resolver) -> Iterator[str]:
 def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
     if (file := resolver.file) is None:
         return
-    lists, risk = resolver.read_lists(target), "a later deployment may get different versions"
+    risk = "a later deployment may get different versions"
     if file.name == PYPROJECT:
         yield f"{file.name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
-    elif loose := [package for each in lists for package in each.list_unpinned_packages()]:
+    elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
         listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
         # Don't suggest `uv pip compile`. It drops private indexes, so a private name could install a public package.
         hint = "run `pipenv lock`" if file.name == "Pipfile" else "add an exact version to each, as in NAME==1.2.3"
