@@ -216,8 +216,11 @@ def test_mutated_frames_are_rejected_or_parsed_as_h2_parses_them() -> None:
         ours, heads, bodies = Recorder(), {}, {}
         try:
             ours.receive_in_chunks(rng, data)
+        except Http2Error:
+            continue
+        try:
             receive_with_h2(create_h2_server(), data, heads, bodies)
-        except (Http2Error, H2Error):
+        except (H2Error, KeyError):  # h2 raises KeyError for PRIORITY_UPDATE and ORIGIN frames.
             continue
         assert {key: ours.bodies[key] for key in ours.ended} == {key: bodies.get(key) for key in ours.ended}, data
         compared += 1
