@@ -209,6 +209,9 @@ def test_only_server_sends_heartbeats_and_reports_its_downtime(tmp_path: Path) -
         node.swarmctl("alert", "create", "ops", "--to", f"http://127.0.0.1:{port}/")
         node.swarmctl("alert", "create", "alive", "--format", "heartbeat", "--to", f"http://127.0.0.1:{monitor}/a?b=")
         assert set(beats) == {"/a?b="}
+        # An alert omits a downtime from before its creation, and the time of the return is rounded down to a second.
+        created_at = CLOCK.wall()
+        wait_until(lambda: int(CLOCK.wall()) > created_at, "the next second has started")
         node.kill()
         record = node.state_dir / "worker" / "last-seen.json"
         record.write_text(json.dumps(json.loads(record.read_text()) | {"seen_at": int(CLOCK.wall()) - 3 * 3600}))
