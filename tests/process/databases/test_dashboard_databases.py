@@ -158,7 +158,7 @@ def promote(site: Site, page: Page) -> None:
 
 def check_interrupted_restore(site: Site, browser: Browser) -> None:
     """The paused node keeps the restore from finishing before the dashboard stops."""
-    wait_until(lambda: site.databases.list()["shop"].get("restorable"), "the new data has a backup", 120)
+    site.databases.wait_for_current_backup("shop")
     site.cluster.swarmctl("node", "update", "--availability", "pause", "n1")
     with site.open(browser) as page:
         page.locator("#database-shop").click()

@@ -140,7 +140,7 @@ def test_database_adopts_volume_and_keeps_it_after_failure(node: SwarmNode, db: 
     db.run("stop", "diary")
     assert "if you keep backup files" in db.run("promote", "found", "--replace", "diary", "--force")
     assert db.query("diary", ORDERS) == "1"
-    wait_until(lambda: db.list()["diary"].get("restorable"), "the archive continues", timeout_s=120)
+    db.wait_for_current_backup("diary")
 
 
 def test_database_upgrade_keeps_old_version_usable_after_kill(node: SwarmNode, db: Databases) -> None:

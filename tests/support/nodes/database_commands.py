@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.paths import ROOT
-from tests.support.waiting import scaled
+from tests.support.waiting import scaled, wait_until
 
 COMMAND_S = 180.0
 
@@ -52,6 +52,15 @@ class Databases:
 
     def list(self) -> dict[str, Any]:
         return {each["name"]: each for each in json.loads(self.read("ls", "--json"))}
+
+    def wait_for_current_backup(self, name: str) -> None:
+        """Wait until a future second is restorable. Older periods may have the data that a promotion replaced."""
+        at = float(self.read_time(name)) + 2
+        wait_until(
+            lambda: any(each["end"] > at for each in self.list()[name].get("restorable", ())),
+            f"the current data of {name} has a backup",
+            120,
+        )
 
     def remove(self, *names: str) -> None:
         for name in names:
