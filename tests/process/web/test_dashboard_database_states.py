@@ -1,4 +1,4 @@
-"""Tests how the dashboard shows members, outdated data, and lost operations, with scripted responses."""
+"""Tests how the dashboard shows members, outdated data, lost operations, and slow previews, with scripted responses."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import Browser, Route, expect
 
 from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.core.replication import MemberState, MemberStatus, Replication, Survival, Writes
 from swarmbus.features.databases.records import Database, Engine
+from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus
 from tests.support.clients.page_browser import CHROMIUM, PHONE, opened, serve_dashboard, sign_in
 
@@ -76,3 +77,37 @@ def test_unreported_state_and_outcome_become_unknown(browser: Browser, tmp_path:
         expect(page.locator(".operation code")).to_have_text("swarmctl db create shop")
         page.get_by_role("button", name="Dismiss").click()
         expect(page.locator(".operation")).to_have_count(0)
+
+
+@pytest.mark.parametrize("wait_before_reply_ms", [0, 1000])
+def test_redraw_during_slow_preview_keeps_submission(
+    browser: Browser, tmp_path: Path, wait_before_reply_ms: int
+) -> None:
+    now = int(time.time())
+    shop = msgspec.structs.replace(SHOP, restorable=(Period(start=now - 600, end=now - 60),))
+    reply = {"databases": [msgspec.to_builtins(shop)], "operations": [], "history_days": 7}
+    previews: list[Route] = []
+    with serve_dashboard(tmp_path) as dashboard, closing(opened(browser, dashboard.address)) as page:
+        page.route("**/ui/databases", lambda route: route.fulfill(json=reply))
+        page.route("**/ui/databases/restore/plan", lambda route, _request: previews.append(route))
+        page.route("**/ui/databases/restore", lambda route: route.fulfill(status=400, json={"message": "disk is full"}))
+        page.clock.install()
+        sign_in(page)
+        page.goto(f"{dashboard.address}#/database/shop")
+        expect(page.get_by_role("button", name="Restore…")).to_be_visible()
+        page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 10)
+        with page.expect_request("**/restore/plan"):
+            page.get_by_role("button", name="Restore…").click()
+
+        page.evaluate("dispatchEvent(new Event('draw'))")
+        page.clock.run_for(wait_before_reply_ms)
+        previews[0].fulfill(json={"effects": ["Creates the database"], "warnings": []})
+        submit = page.get_by_role("button", name="Restore as a new database")
+        expect(submit).to_be_enabled()
+        page.clock.run_for(1000)
+        with page.expect_request("**/ui/databases/restore") as submitted:
+            submit.click()
+
+        assert submitted.value.post_data_json == previews[0].request.post_data_json
+        expect(page.locator("#effects")).to_have_text("disk is full")
+        assert len(previews) == 1

@@ -32,15 +32,19 @@ function openDialog({ heading, verb, label, fields, read, confirmation, onStart 
     el("div", { class: "do" }, cancel, submit),
   );
   let shown = null, // the request that the preview describes
+    awaited = null, // the request whose preview is loading
     timer = 0;
-  const isCurrent = (body) => JSON.stringify(body) === JSON.stringify(read());
-  const updateButton = () => (submit.disabled = !shown || !isCurrent(shown) || confirmation?.isGiven() === false);
+  const isCurrent = (body) => Boolean(body) && JSON.stringify(body) === JSON.stringify(read());
+  const updateButton = () => (submit.disabled = !isCurrent(shown) || confirmation?.isGiven() === false);
   const showError = (error) => patch(preview, el("p", { class: "bad" }, withInlineCode(error.message)));
   async function loadPreview() {
+    if (isCurrent(shown) || isCurrent(awaited)) return;
     const body = read();
-    shown = null;
+    [shown, awaited, submit.disabled] = [null, body, true];
     if (!body) return patch(preview);
     const plan = await request("POST", `/ui/databases/${verb}/plan`, body).catch((error) => ({ error }));
+    if (body !== awaited) return;
+    awaited = null;
     if (!isCurrent(body)) return;
     if (plan.error) return showError(plan.error);
     const lines = [plan.effects.map((each) => line(each)), plan.warnings.map((each) => line(each, "warn"))];
@@ -51,10 +55,11 @@ function openDialog({ heading, verb, label, fields, read, confirmation, onStart 
   form.oninput = () => {
     updateButton();
     clearTimeout(timer);
-    if (!shown || !isCurrent(shown)) timer = setTimeout(loadPreview, PREVIEW_DELAY_MS);
+    timer = setTimeout(loadPreview, PREVIEW_DELAY_MS);
   };
   form.onsubmit = async (event) => {
     event.preventDefault();
+    clearTimeout(timer);
     const body = { ...shown, ...confirmation?.read() };
     [shown, submit.disabled] = [null, true];
     try {
