@@ -159,6 +159,13 @@ REGRESSIONS = (
         "unit/dispatcher/test_sleeping_services.py::test_partial_load_does_not_cause_scale_in_when_gateway_reports_late_to_new_leader",
     ),
     _regression(
+        "services/dispatcher/core/autoscaling/report_gaps.py",
+        "a service scales in or sleeps before a lost node's traffic has moved",
+        "self._lost[node_id] = lost, inf",
+        "pass",
+        "unit/dispatcher/test_autoscaling.py::test_service_keeps_replicas_while_lost_nodes_traffic_moves",
+    ),
+    _regression(
         "services/dispatcher/core/orchestrator/restart.py",
         "a slot's waiting canary task hides its waiting stable task",
         "self._waiting.setdefault(slot_key, {})[task.id] = None",

@@ -37,7 +37,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, FailureAction, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import with_replica_range
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction import build_remove_op, create
 from tests.support.simulated.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
 from tests.support.simulated.convergence import a_service_spec
 
@@ -257,6 +257,44 @@ def test_scale_in_ignores_down_node() -> None:
     cluster.silent_gateways = cluster.silent_agents = {"n2"}
     cluster.lose_node("n2")
     assert cluster.run(100, 5) == 1
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.parametrize("minimum", [0, 1])
+def test_service_keeps_replicas_while_lost_nodes_traffic_moves(minimum: int, is_removed: bool) -> None:
+    cluster = Cluster(an_autoscaled_spec(minimum, 10, "requests=10", delay_s=10))
+    cluster.in_flight, cluster.rate = 40, 100
+    assert cluster.run(30) == 4
+    cluster.silent_gateways = cluster.silent_agents = {"n1"}
+    cluster.run(15)
+    if is_removed:
+        cluster.write(build_remove_op(cluster.state.nodes["n1"]))
+    else:
+        cluster.lose_node("n1")
+    assert cluster.run(15) == 4
+    assert "doesn't scale in, because node n1 was just lost" in cluster.why().notes
+    assert cluster.run(20) == minimum
+
+
+def test_scale_in_waits_when_lost_node_took_usage_with_it() -> None:
+    cluster = Cluster(an_autoscaled_spec(1, 4, "cpu=0.5", delay_s=10, port=0))
+    cluster.cores = 2
+    assert cluster.run(60, 5) == 4
+    cluster.silent_gateways = cluster.silent_agents = {"n2"}
+    cluster.lose_node("n2")
+    cluster.cores = 1
+    assert cluster.run(20, 5) == 4
+    assert cluster.run(30, 5) == 3
+
+
+def test_scale_in_ignores_repeated_loss_of_node_that_does_not_serve_port() -> None:
+    port = PortConfig(target_port=80, published_port=80, ingress=IngressConfig(nodes=("node.hostname==n1",)))
+    cluster = a_busy_cluster(endpoint=EndpointSpec(ports=(port,)))
+    for _ in range(5):
+        cluster.set_node_state("n2", NodeState.DOWN)
+        cluster.set_node_state("n2", NodeState.READY)
+        cluster.run(20, 5)
+    assert cluster.get_replicas() == 1
 
 
 def test_scale_in_ignores_node_that_does_not_serve_port() -> None:

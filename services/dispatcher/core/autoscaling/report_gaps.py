@@ -1,7 +1,7 @@
 """Finds the nodes whose missing reports could hide a service's load. Such a service doesn't scale in or sleep.
 
-A node that is down is ignored, because otherwise one failed host would stop scale-in indefinitely. A drained or
-restarting node isn't ignored, because it still serves published ports.
+A node that is down counts only until the other nodes report its load, because otherwise one failed host would stop
+scale-in indefinitely. A drained or restarting node always counts, because it still serves published ports.
 """
 
 from __future__ import annotations
@@ -11,12 +11,18 @@ from math import inf
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.autoscaling.measurements import QUIET_INTERVAL_S, LoadTracker, compute_report_timeout_s
+from swarmbus.dispatcher.core.autoscaling.law import STABLE_S
+from swarmbus.dispatcher.core.autoscaling.measurements import (
+    INTERVAL_MAX_S,
+    QUIET_INTERVAL_S,
+    LoadTracker,
+    compute_report_timeout_s,
+)
 from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, is_node_up
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
@@ -43,6 +49,8 @@ class ReportGapFinder:
         """When each gateway's load was last missing. It is ordered by that time."""
         self._agents: dict[NodeId, float] = {}
         self._gateway_gaps: dict[tuple[str, ...], ReportGap | None] = {}
+        self._lost: dict[NodeId, tuple[Node, float]] = {}
+        """The nodes that recently went down or were removed, and when. A time is infinite until the next refresh."""
 
     def update_node(self, node_id: NodeId, node: Node | None) -> None:
         """Record a node's state. A node that joined but never registered has no hostname, and serves nothing."""
@@ -53,7 +61,8 @@ class ReportGapFinder:
         ):
             self._nodes[node_id] = node
         else:
-            self._nodes.pop(node_id, None)
+            if (lost := self._nodes.pop(node_id, None)) is not None and self._tracker.loads:
+                self._lost[node_id] = lost, inf
             self._overdue_at.pop(node_id, None)
             self._tracker.remove_node(node_id)
 
@@ -65,6 +74,8 @@ class ReportGapFinder:
         """Find the overdue reports, and discard their load."""
         self.timeout_s = compute_report_timeout_s(max(get_heartbeat_period_s(view), QUIET_INTERVAL_S))
         self._now = now
+        oldest = now - INTERVAL_MAX_S - STABLE_S
+        self._lost = {node.id: (node, min(at, now)) for node, at in self._lost.values() if at >= oldest}
         self._gateways = self._tracker.expire_traffic(self._nodes, now)
         self._gateways.update((node, -inf) for node in self.outdated_gateways if node in self._nodes)
         self._agents = self._tracker.expire_usage(self._nodes, self.timeout_s, now)
@@ -88,9 +99,20 @@ class ReportGapFinder:
         for node, overdue_at in reversed(self._overdue_at.items()):
             if overdue_at <= since:
                 break
-            if any(satisfies_all_constraints(self._nodes[node], parse_constraints(each)) for each in port_constraints):
+            if _serves_any_port(self._nodes[node], port_constraints):
                 return True
         return False
+
+    def find_lost_node_gap(
+        self, port_constraints: Collection[tuple[str, ...]], measured_tasks: Collection[Task], averaged_s: float
+    ) -> ReportGap | None:
+        """Return a gap until the other nodes have reported a lost node's load for a whole averaging window."""
+        hosts = {task.node_id for task in measured_tasks} if self._lost else set()
+        for node, lost_at in self._lost.values():
+            is_recent = self._now - lost_at <= INTERVAL_MAX_S + averaged_s
+            if is_recent and (node.id in hosts or _serves_any_port(node, port_constraints)):
+                return ReportGap(cause=f"node {node.name or node.id} was just lost", restarts_delay=False)
+        return None
 
     def find_usage_gap(self, view: PlannerView, service_id: ServiceId) -> ReportGap | None:
         """Return a gap on a node that runs one of a service's tasks."""
@@ -133,3 +155,7 @@ class ReportGapFinder:
 
     def _get_name(self, node: NodeId) -> str:
         return (self._nodes[node].name if node in self._nodes else "") or node
+
+
+def _serves_any_port(node: Node, port_constraints: Collection[tuple[str, ...]]) -> bool:
+    return any(satisfies_all_constraints(node, parse_constraints(each)) for each in port_constraints)

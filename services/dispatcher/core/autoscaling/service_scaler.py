@@ -97,6 +97,7 @@ class ServiceScaler:
         """Since when the load has needed more than the maximum number of replicas, or 0."""
         self.scale_out_blocker = ""
         self._has_usage = any(each.metric in _MEASURED for each in autoscale.targets)
+        self._averaged_s = min(law.STABLE_S, autoscale.scale_down_delay_s)
         self._backlog = law.BacklogLimiter()
         self._window = law.ScaleDownWindow(autoscale.scale_down_delay_s)
         self._evaluated_at, self._active_at = ticked_at, now
@@ -172,8 +173,7 @@ class ServiceScaler:
             return 0, self._describe_idleness()
         if deciding is None or any(state.load is None for state in self.targets):
             return None
-        averaged_s = min(law.STABLE_S, autoscale.scale_down_delay_s) + duration_s
-        if context.gaps.had_gateway_gap(self._port_constraints, now - averaged_s):
+        if context.gaps.had_gateway_gap(self._port_constraints, now - self._averaged_s - duration_s):
             return None  # The averages still include a time in which a gateway's load was missing.
         lower = self._window.choose_replicas(replicas, max(autoscale.min_replicas, 1), now)
         if lower == replicas or (lower := max(lower, count_replicas_for_hooks(context.view, self.service))) >= replicas:
@@ -270,8 +270,9 @@ class ServiceScaler:
     def find_report_gap(self, context: ScalingContext) -> ReportGap | None:
         gap = context.gaps.find_gateway_gap(self._port_constraints)
         if self._has_usage and (gap is None or not gap.restarts_delay):
-            return context.gaps.find_usage_gap(context.view, self.service.id) or gap
-        return gap
+            gap = context.gaps.find_usage_gap(context.view, self.service.id) or gap
+        measured = context.view.tasks_of_service(self.service.id).values() if self._has_usage else ()
+        return gap or context.gaps.find_lost_node_gap(self._port_constraints, measured, self._averaged_s)
 
     def get_sleep_time(self) -> float:
         """Return when the service sleeps if it stays idle."""
