@@ -22,7 +22,7 @@ from swarmbus.agent.taskd.processes import become_subreaper, find_descendant_pid
 from tests.changes import select_and_print
 from tests.costs import used_cpu_s
 from tests.scheduling import file_of, parse_shard
-from tests.support.seeds import SEED, saved_seeds
+from tests.support.seeds import FRESH_SEEDS, SEED, saved_seeds
 from tests.tiers import CHANGED, PATHS, RUNS
 
 ROOT = Path(__file__).parents[1]
@@ -56,7 +56,7 @@ def main(arguments: list[str]) -> int:
     if tier == CHANGED and not named:
         causes = select_and_print(os.environ.get("TEST_BASE", "")).selected
         paths, slow = list(causes), [f"--with-slow={file}" for file, cause in causes.items() if file == cause]
-    seed = random.SystemRandom().randrange(2, 1 << 30) if tier == "explore" and "TEST_SEED" not in os.environ else SEED
+    seed = random.SystemRandom().choice(FRESH_SEEDS) if tier == "explore" and "TEST_SEED" not in os.environ else SEED
     _print_line(f"running {tier} with TEST_SEED={seed}")
     started_at = time.monotonic()
     selection = ("--tier", tier, "--shard", f"{number}/{count}", *slow)

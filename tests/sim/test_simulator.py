@@ -18,7 +18,7 @@ from tests.sim.faults import Fault, draw
 from tests.sim.run import assert_passed, play
 from tests.sim.seed_kinds import RELEASE_SEEDS_START, SCALING_SEEDS_START, VOLUME_SEEDS_START, mix_scenarios
 from tests.sim.world import World
-from tests.support.seeds import SEED
+from tests.support.seeds import FRESH_SEEDS, SEED
 
 SECONDS = float(os.environ.get("SIM_SECONDS", "20"))
 SLOW_S = 900
@@ -36,6 +36,11 @@ def test_new_seeds_satisfy_all_invariants() -> None:
         assert_passed(play(seed))
         if time.process_time() - started > SECONDS:
             break
+
+
+def test_highest_fresh_seed_still_runs_every_workload() -> None:
+    seeds = map(mix_scenarios, range(FRESH_SEEDS.stop, FRESH_SEEDS.stop + 4))
+    assert {seed // SCALING_SEEDS_START for seed in seeds} == {0, 1, 2, 3}
 
 
 @pytest.mark.timeout(SLOW_S)

@@ -6,6 +6,8 @@ import os
 from pathlib import Path
 
 SEED = int(os.environ.get("TEST_SEED") or 1)
+FRESH_SEEDS = range(2, 1 << 29)
+"""The seeds of `make explore`. Much higher ones would select a single workload of the simulator."""
 SAVED_SEEDS = Path(__file__).parents[1] / "saved_seeds.txt"
 SIMULATOR_TESTS = "tests/sim/"
 
