@@ -16,6 +16,7 @@ from swarmbus.overlay.shell.forwarding import SWITCH, IpForwarding
 from swarmbus.overlay.shell.namespaces import get_namespace_path
 from tests.support.hosts.netns import unavailable_reason
 from tests.support.hosts.own_network import in_network
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.process]
 HOST_NAMESPACE, LEFT, RIGHT, LATE = (f"swb{os.getpid()}-{name}" for name in ("between", "left", "right", "late"))
@@ -34,6 +35,9 @@ def connect(neighbor: str) -> None:
         ip("-n", namespace, "addr", "add", f"10.78.{number}.{host}/24", "dev", device)
         ip("-n", namespace, "link", "set", device, "up")
     ip("-n", neighbor, "route", "add", "default", "via", f"10.78.{number}.1")
+    # The end that was enabled first drops packets until the kernel has handled its carrier.
+    show = ["ip", "-n", HOST_NAMESPACE, "link", "show", f"wire{number}"]
+    wait_until(lambda: b" state UP " in subprocess.check_output(show), f"the link to {neighbor}")
 
 
 def reaches(neighbor: str, other: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from functools import partial
 
 import pytest
 
@@ -20,6 +21,7 @@ from swarmbus.cli.doctor.ping import ping
 from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
 from swarmbus.overlay.core.nftables_rules import blocked_forwarding_rules
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
+from tests.support.waiting import wait_until
 
 NOW = 1e9
 FIREWALLS = """
@@ -133,7 +135,8 @@ def test_ping_detects_maximum_packet_size() -> None:
             cables.add_address(number, f"fd77::{number + 1}", 64)
         namespace = f"/run/netns/{cables.namespace(0)}"
         for address in (cables.address(1), "fd77::2"):
-            assert ping(address, namespace=namespace)
+            # The kernel sets up a new link in the background. A lost neighbor solicitation outlasts one ping.
+            wait_until(partial(ping, address, namespace=namespace), f"a reply from {address}")
             assert ping(address, 1500, namespace=namespace)
             assert not ping(address, 1501, namespace=namespace)
         subprocess.run(["ip", "-n", cables.namespace(1), "link", "set", "eth0", "mtu", "1400"], check=True)
