@@ -237,6 +237,13 @@ REGRESSIONS = (
         "unit/dispatcher/test_cluster_restores.py::test_copy_that_was_superseded_after_backup_does_not_get_pin",
     ),
     _regression(
+        "services/dispatcher/core/orchestrator/rejoined_nodes.py",
+        "a host without its records gets its pin while another host may have the current copy",
+        "elif not (host.has_former_id or have_all_joined):",
+        "elif False:",
+        "unit/dispatcher/test_cluster_restores.py::test_host_without_its_records_does_not_start_on_moved_copy",
+    ),
+    _regression(
         "services/features/volume_moves/core/plans.py",
         "a move leaves a task's other volumes behind",
         "    while linked := [slot for slot, needed in needs.items() if not needed.keys().isdisjoint(volumes)]:\n        for service_id, slot in linked:\n            volumes |= needs.pop((service_id, slot))\n",

@@ -46,7 +46,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Availability, RestartCondition, Role, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import DOCKER
-from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.operations.cluster_backup.file import decrypt_backup
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
@@ -120,7 +120,7 @@ def moved_database():
     return swarm, source, target
 
 
-@pytest.mark.parametrize("options", [{}, {"hostname": "renamed"}, {"has_id": False}])
+@pytest.mark.parametrize("options", [{}, {"hostname": "renamed"}])
 def test_restored_service_waits_until_its_host_rejoins(options):
     old, node = a_database()
     fresh = restored(old)
@@ -174,6 +174,46 @@ def test_new_host_with_former_hostname_does_not_get_pin(has_volume):
         fresh.write(*abandon_volume(fresh.state, request, fresh.now).ops)
     fresh.advance_time(30)
     assert fresh.running("db")
+
+
+@pytest.mark.parametrize("others", ["join", "join without IDs", "are removed", "stay lost"])
+def test_host_without_its_records_gets_pin_only_when_no_other_host_can_have_volume(others):
+    old, node = a_database()
+    fresh = restored(old)
+    joined = fresh.join(old, node, has_id=False)
+    for other in sorted(set(old.state.nodes) - {node}):
+        assert fresh.nodes_of() == set(), "the volume may have moved to a host that hasn't joined"
+        assert f"swarmctl volume pin data {joined}" in only_finding(fresh, "db").remedy
+        if others == "are removed":
+            fresh.write(build_remove_op(fresh.state.nodes[other]))
+        elif others != "stay lost":
+            fresh.join(old, other, has_id=others == "join")
+    if others == "stay lost":
+        pin(fresh, joined)
+    fresh.advance_time(30)
+    assert [task.node_id for task in fresh.running("db")] == [joined]
+    assert node not in fresh.state.nodes
+
+
+def test_only_host_of_backup_gets_pin_without_its_records():
+    old = MemorySwarm(1)
+    old.create_service(with_volume())
+    old.advance_time(30)
+    fresh = restored(old)
+    assert {fresh.join(old, "n1", has_id=False)} == fresh.nodes_of()
+
+
+def test_host_without_its_records_does_not_start_on_moved_copy():
+    old, source, target = moved_database()
+    fresh = restored(start_migration()[0])
+    fresh.join(old, source, has_id=False)
+    assert fresh.nodes_of() == set()
+    for other in sorted(set(old.state.nodes) - {source}):
+        fresh.join(old, other)
+    assert fresh.nodes_of() == set()
+    pin(fresh, f"new-{target}")
+    fresh.advance_time(30)
+    assert fresh.nodes_of() == {f"new-{target}"}
 
 
 def test_rejoined_host_without_its_volume_reports_it_as_missing():

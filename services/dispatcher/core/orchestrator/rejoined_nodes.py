@@ -10,7 +10,8 @@ can take it, so the volume's creation time must then match the backup too.
 
 Invariant: a pin is handed over only to a copy that is known to be the current one. The volume may have been moved or
 restored after the backup, so the copy's node must not know of a newer copy, and no other node may have a copy that could
-be newer. In every other case, the tasks wait for an admin's decision.
+be newer. A host without the former ID has also lost its records of newer copies, so every other former node must have a
+matching host too. In every other case, the tasks wait for an admin's decision.
 
 The loop's work queue has a single key.
 """
@@ -89,10 +90,11 @@ class RejoinLoop:
         former = [view.nodes[node_id] for node_id in self._former]
         hosts = _find_hosts(view, former, self._pinning.reports)
         steps = [*self._locate_unknown_volumes(view)]
+        have_all_joined = self._former.keys() <= {*hosts, UNKNOWN_NODE}
         for each in former:
             yield
             if each.id in hosts:
-                steps += self._hand_over_volumes(view, each, hosts[each.id])
+                steps += self._hand_over_volumes(view, each, hosts[each.id], have_all_joined=have_all_joined)
         if not steps:
             # Remove a former node only in a later pass, when nothing refers to it anymore.
             rejoined = {
@@ -108,7 +110,9 @@ class RejoinLoop:
                 steps += _hand_over_settings(view.nodes[old], host, removes=is_empty)
         return ReconcilePlan(steps=steps)
 
-    def _hand_over_volumes(self, view: PlannerView, former: Node, host: _Host) -> Iterator[AtomicWriteStep]:
+    def _hand_over_volumes(
+        self, view: PlannerView, former: Node, host: _Host, *, have_all_joined: bool
+    ) -> Iterator[AtomicWriteStep]:
         reported = {get_volume_key(each): each for each in host.report.volumes}
         for record in self._pinning.list_node_volumes(view, former.id):
             key = get_volume_key(record.held)
@@ -135,6 +139,8 @@ class RejoinLoop:
                 # on its old copy.
                 unknown = view.nodes.get(UNKNOWN_NODE) or build_unknown_node(former.backed_up_at or 0.0)
                 puts = (unknown, relocate_volume(view, record, UNKNOWN_NODE))
+            elif not (host.has_former_id or have_all_joined):
+                continue  # The host has lost its records, and the volume may have moved to one that hasn't joined.
             elif any(each.node_id != host.node.id for each in self._list_candidates(view, key)):
                 continue
             else:
