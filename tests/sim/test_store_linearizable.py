@@ -28,7 +28,10 @@ from tests.support.oracles.linearizability import FOREVER, Kind, Operation, chec
 from tests.support.seeds import SEED
 
 RUNS = int(os.environ.get("STORE_HISTORY_RUNS", "6"))
-SECONDS = 20.0
+FAULTS_S = 17.0
+"""The minimum duration of faults. They continue while the history is too short: some seeds rarely have a quorum."""
+FAULTS_MAX_S = 120.0
+HEALED_S = 3.0
 STEP_S = 0.005
 KEYS = ("x", "y", "z")
 PAIR = ("left", "right")
@@ -72,15 +75,22 @@ class History:
         for key in (*KEYS, *PAIR):
             self._propose(leader, key, 0, lambda _: None, creating=True)
         self.group.run(0.5)
-        end = self.clock.monotonic() + SECONDS
-        while self.clock.monotonic() < end:
-            if self.clock.monotonic() > end - 3:
-                self.group.heal()
-            elif self.rng.random() < 0.01:
+        start = self.clock.monotonic()
+        while (elapsed := self.clock.monotonic() - start) < FAULTS_S or not self._is_long_enough():
+            assert elapsed < FAULTS_MAX_S, f"only {len(self.operations)} operations and {self.splits} faults"
+            if self.rng.random() < 0.01:
                 self._fault()
+            self._step()
+        end = self.clock.monotonic() + HEALED_S
+        while self.clock.monotonic() < end:
+            self.group.heal()
             self._step()
         for client in self.clients:
             client.abandon()
+
+    def _is_long_enough(self) -> bool:
+        reads = sum(operation.kind is Kind.READ for operation in self.operations)
+        return reads > 100 and len(self.operations) - reads > 50 and self.splits > 5
 
     def _step(self) -> None:
         now = self.clock.monotonic()
@@ -251,9 +261,5 @@ def test_history_is_linearizable_under_partitions(seed: int, monkeypatch: pytest
             history.run()
         finally:
             history.group.close()
-    reads = sum(1 for operation in history.operations if operation.kind is Kind.READ)
-    assert reads > 100, f"seed {seed}: only {reads} reads"
-    assert len(history.operations) - reads > 50, f"seed {seed}: too few writes"
-    assert history.splits > 5, f"seed {seed}: too few faults"
     violations = check(history.operations, initial=0)
     assert not violations, f"seed {seed}: {violations[0]}"
