@@ -244,6 +244,13 @@ REGRESSIONS = (
         "unit/dispatcher/test_cluster_restores.py::test_host_without_its_records_does_not_start_on_moved_copy",
     ),
     _regression(
+        "services/features/releases/workflows/rollout/snapshots.py",
+        "a release measures its watch period with the host's clock",
+        "context.clock.wall() if RUNS_ON_LEADER.get() else ",
+        "",
+        "sim/test_release_watch.py::test_watch_keeps_its_length_after_host_clock_is_set",
+    ),
+    _regression(
         "services/features/volume_moves/core/plans.py",
         "a move leaves a task's other volumes behind",
         "    while linked := [slot for slot, needed in needs.items() if not needed.keys().isdisjoint(volumes)]:\n        for service_id, slot in linked:\n            volumes |= needs.pop((service_id, slot))\n",

@@ -8,7 +8,16 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, decode_releases
+from swarmbus.client.client import Client
+from swarmbus.features.releases.records import (
+    PlanAction,
+    ReleasePlan,
+    ReleaseState,
+    ReleaseStatus,
+    ReleaseStep,
+    decode_releases,
+)
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, Replicated
 from swarmbus.kit.model.stacks import STACK_LABEL
 from tests.sim.run import play
@@ -18,6 +27,37 @@ from tests.sim.workload import Workload
 from tests.sim.world import World
 
 RUN_S, WATCH_S = 5, 6.0
+CRASHING = {"run_for": str(RUN_S), "exit_code": "1"}
+
+
+async def start_release(client: Client, releaser: StackReleaser, options: dict) -> Service:
+    """Run a service on the worker, and start a release that gives it these driver options."""
+    old = draw_http_service(random.Random(1), "shop_web", 8001)
+    old = replace(
+        old,
+        annotations=Annotations(name="shop_web", labels={STACK_LABEL: "shop"}),
+        mode=Replicated(replicas=1),
+        task=replace(
+            old.task, driver_options={}, placement=replace(old.task.placement, constraints=("node.role==worker",))
+        ),
+    )
+    new = replace(old, task=replace(old.task, driver_options=options))
+    service = await client.services.create(old)
+    await releaser.create_users(client)
+    await client.services.wait(service.id)
+    step = ReleaseStep(verb=PlanAction.UPDATE, name="shop_web", service_id=service.id, old=old, spec=new)
+    with releaser.as_new_user():
+        await client.releases.start(
+            ReleasePlan(stack="shop", steps=(step,), rolls_back=True, watch_s=WATCH_S, check_path="")
+        )
+    return service
+
+
+async def wait_for_release(world: World, releaser: StackReleaser) -> ReleaseStatus:
+    async with asyncio.timeout(60):
+        while releaser.list_active():  # noqa: ASYNC110 - polling is free in virtual time
+            await asyncio.sleep(0.5)
+    return decode_releases(world.reference.state.resources.values())[-1].status
 
 
 @pytest.mark.parametrize("disturbance", ["restart tasks", "scale", "restart leader", "kill gateway"])
@@ -25,25 +65,8 @@ def test_crashing_release_is_rolled_back_when_watch_is_disturbed(disturbance: st
     async def story(world: World) -> None:
         await world.boot()
         leader, releaser = world.managers[0], StackReleaser(world, "shop")
-        old = draw_http_service(random.Random(1), "shop_web", 8001)
-        old = replace(
-            old,
-            annotations=Annotations(name="shop_web", labels={STACK_LABEL: "shop"}),
-            mode=Replicated(replicas=1),
-            task=replace(
-                old.task, driver_options={}, placement=replace(old.task.placement, constraints=("node.role==worker",))
-            ),
-        )
-        new = replace(old, task=replace(old.task, driver_options={"run_for": str(RUN_S), "exit_code": "1"}))
         async with Workload(world, users=0).client(leader) as client:
-            service = await client.services.create(old)
-            await releaser.create_users(client)
-            await client.services.wait(service.id)
-            step = ReleaseStep(verb=PlanAction.UPDATE, name="shop_web", service_id=service.id, old=old, spec=new)
-            with releaser.as_new_user():
-                await client.releases.start(
-                    ReleasePlan(stack="shop", steps=(step,), rolls_back=True, watch_s=WATCH_S, check_path="")
-                )
+            service = await start_release(client, releaser, CRASHING)
             await asyncio.sleep(RUN_S - 1.5)
             if disturbance == "restart tasks":
                 await client.services.update(
@@ -58,13 +81,25 @@ def test_crashing_release_is_rolled_back_when_watch_is_disturbed(disturbance: st
             leader.kill("dispatcher")
             await asyncio.sleep(WATCH_S)
             world.workers[0].resume()
-        async with asyncio.timeout(60):
-            while releaser.list_active():  # noqa: ASYNC110 - polling is free in virtual time
-                await asyncio.sleep(0.5)
-        state = world.reference.state
-        record = decode_releases(state.resources.values())[-1]
-        assert record.status.state is ReleaseState.ROLLED_BACK, record.status
-        assert not state.services[service.id].spec.task.driver_options
+        status = await wait_for_release(world, releaser)
+        assert status.state is ReleaseState.ROLLED_BACK, status
+        assert not world.reference.state.services[service.id].spec.task.driver_options
+
+    result = play(1, story=story, make_world=lambda *arguments: World(*arguments, (), managers=1, workers=1))
+    assert result.failure is None, result.why
+
+
+@pytest.mark.parametrize("clock_step_s", [300.0, -300.0])
+@pytest.mark.parametrize("crashes", [True, False])
+def test_watch_keeps_its_length_after_host_clock_is_set(clock_step_s: float, crashes: bool) -> None:
+    async def story(world: World) -> None:
+        await world.boot()
+        leader, releaser = world.managers[0], StackReleaser(world, "shop")
+        leader.clock.wall_offset += clock_step_s
+        async with Workload(world, users=0).client(leader) as client:
+            await start_release(client, releaser, CRASHING if crashes else {"run_for": "1000"})
+        status = await wait_for_release(world, releaser)
+        assert status.state is (ReleaseState.ROLLED_BACK if crashes else ReleaseState.SUCCEEDED), status
 
     result = play(1, story=story, make_world=lambda *arguments: World(*arguments, (), managers=1, workers=1))
     assert result.failure is None, result.why

@@ -112,7 +112,7 @@ def test_deploy_checks_stability_of_unchanged_services_concurrently(
         )
 
     started_at = time.monotonic()
-    monkeypatch.setattr("swarmbus.features.releases.workflows.rollout.snapshots.fetch_cluster_time", get_start_time)
+    monkeypatch.setattr("swarmbus.features.releases.workflows.rollout.snapshots._fetch_time", get_start_time)
     served.runs_tasks = True
     file = tmp_path / "stack.yaml"
     file.write_text("services:\n" + "".join(f"  s{n}: {{x-driver: process, command: run}}\n" for n in range(30)))

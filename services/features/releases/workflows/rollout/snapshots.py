@@ -9,6 +9,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
+from swarmbus.client.connection import RUNS_ON_LEADER
 from swarmbus.features.releases.core.rollout.events import Observe, Probe, Snapshot
 from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.kit.errors import SwarmError
@@ -55,7 +56,7 @@ class SnapshotReader:
             await asyncio.sleep(request.pause_s)
         # Collect the results first, so that the tasks in the snapshot are at least as recent.
         results = tuple((self._probes.pop(each), each.result()) for each in tuple(self._probes) if each.done())
-        at = await fetch_cluster_time(self._context)
+        at = await _fetch_time(self._context)
         nodes = await self._list_nodes() if request.with_nodes else None
         services = {each.name: each for each in await list_stack_services(self._context, self._stack)}
         observed = [each for name, each in services.items() if name in request.with_tasks]
@@ -101,3 +102,8 @@ class SnapshotReader:
                 listed = await client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
                 known |= dict.fromkeys(missing) | {each.version: each for each in listed.specs}
         return found
+
+
+async def _fetch_time(context: Context) -> float:
+    """Return the time by the clock that stamps tasks. It follows a change of the host's clock only slowly."""
+    return context.clock.wall() if RUNS_ON_LEADER.get() else await fetch_cluster_time(context)
