@@ -219,6 +219,8 @@ class SimNode:
         """Stop permanently, because the node was removed from the cluster."""
         self.removed = True
         self.power_off()
+        for process in self._running_processes():  # A graceful stop may be in progress.
+            process.kill(silently=True)
 
     async def shut_down(self) -> None:
         """Stop gracefully, in the same order as the real supervisor."""
