@@ -185,7 +185,7 @@ class AgentApp(DeferredReadinessMixin):
         self._status_commands.on_task_change(entry)
         is_over = entry.machine.status.state.terminal or entry.task.id not in self.tasks.entries
         if is_over and entry.spec.task.container.image:
-            self._collector.request()
+            self._collector.on_task_end(entry.spec.task.container.image)
 
     def _find_task(self, task_id: TaskId) -> ManagedTask | None:
         return self.tasks.entries.get(task_id)

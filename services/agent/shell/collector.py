@@ -2,6 +2,9 @@
 
 A cleanup runs when the needed images change, when a task finishes or is removed, when a disk is low, and on request.
 An idle node runs none.
+
+Invariant: a finished task's image is freed only according to a list that is newer than the task. The list arrives only
+with heartbeats, so it may lack a version that the node has already run, and that a rollback needs.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ class DiskCollector:
         self._task_images = task_images
         self._stored_images = stored_images
         self._is_low = is_low
+        self._unconfirmed: set[str] = set()
+        """The images of finished tasks that may be newer than the list."""
         self._due = asyncio.Event()
         self._lock = asyncio.Lock()
         self._log = Log("collector")
@@ -49,6 +54,10 @@ class DiskCollector:
     def request(self) -> None:
         """Schedule a cleanup."""
         self._due.set()
+
+    def on_task_end(self, image: str) -> None:
+        self._unconfirmed.add(image)
+        self.request()
 
     async def run(self) -> None:
         while True:
@@ -61,7 +70,9 @@ class DiskCollector:
             await self._due.wait()
 
     async def refresh_list(self) -> None:
-        await self._needed.refresh()
+        covered = frozenset(self._unconfirmed)
+        if await self._needed.refresh():
+            self._unconfirmed -= covered
 
     async def free_space(self) -> None:
         """Free everything that can be freed."""
@@ -70,6 +81,10 @@ class DiskCollector:
     async def collect(self, *, is_urgent: bool) -> list[str]:
         """Run a cleanup, and return the reasons why it was incomplete."""
         async with self._lock:
+            if (listed := self._needed.get()) is not None:
+                self._unconfirmed.difference_update(listed.current, listed.rollback)
+                if self._unconfirmed:
+                    await self.refresh_list()
             return await self._visit(
                 "free", lambda store: store.free_storage(self._build_retention(is_urgent=is_urgent))
             )
@@ -101,7 +116,7 @@ class DiskCollector:
         listed, current = self._needed.get(), frozenset(self._task_images())
         if listed is None:
             return Retention(current=current, is_urgent=is_urgent)
-        current = current.union(listed.current)
+        current = current.union(listed.current, self._unconfirmed.difference(listed.rollback))
         rollback = frozenset(listed.rollback) - current
         stored = frozenset(self._stored_images())
         stacks = None if listed.stacks is None else frozenset(listed.stacks)

@@ -120,6 +120,49 @@ def test_collector_follows_needed_images_and_low_inodes(tmp_path: Path, monkeypa
     run_async(scenario())
 
 
+@pytest.mark.parametrize("is_urgent", [False, True])
+@pytest.mark.parametrize(
+    ("reply", "retained"),
+    [(NeededImageList(rollback=("ended",)), True), (NeededImageList(), False), (None, True)],
+    ids=["needed", "unneeded", "no reply"],
+)
+def test_finished_task_image_is_not_freed_by_an_older_list(
+    tmp_path: Path, reply: NeededImageList | None, retained: bool, is_urgent: bool
+) -> None:
+    async def scenario() -> None:
+        storage = Storage(tmp_path)
+        storage.needed.set(NeededImageList())
+        storage.collector.on_task_end("ended")
+        async with TaskOwner("agent") as owner:
+            cleanup = owner.spawn("cleanup", storage.collector.collect(is_urgent=is_urgent))
+            await eventually(storage.needed.report_due.is_set)
+            with storage.needed.take_refreshes() as (refresh,):
+                storage.collector.on_task_end("later")
+                if reply is not None:
+                    storage.needed.set(reply)
+                    refresh.set_result(True)
+            await cleanup
+        (retention,) = storage.cleanups
+        assert retention.unpacked == {"running", "later", *(["ended"] if retained else [])}
+
+    run_async(scenario())
+
+
+def test_finished_task_with_listed_image_causes_no_request(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        storage = Storage(tmp_path)
+        storage.needed.set(NeededImageList(current=("new",), rollback=("old",)))
+        storage.collector.on_task_end("new")
+        storage.collector.on_task_end("old")
+        await storage.collector.collect(is_urgent=False)
+        storage.needed.set(NeededImageList())
+        await storage.collector.collect(is_urgent=False)
+        assert not storage.needed.report_due.is_set()
+        assert [each.unpacked for each in storage.cleanups] == [{"running", "new", "old"}, {"running"}]
+
+    run_async(scenario())
+
+
 @pytest.mark.parametrize(("total", "free"), [(0, 0), (1000, -1), (2**64 - 1, 0), (1000, 2**64 - 1)])
 def test_disk_without_inode_limit_is_not_low(monkeypatch: pytest.MonkeyPatch, total: int, free: int) -> None:
     set_inodes(monkeypatch, total, free)
