@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -60,6 +61,21 @@ def test_server_accepts_tls_without_requiring_it(shared: DatabaseServer) -> None
     assert [shared.query(query, database=f"dbname=app sslmode={x}") for x in ("require", "disable")] == ["t", "f"]
     assert (shared.work_dir / RUN_DIRECTORY / "server.pem").stat().st_mode & 0o777 == 0o600
     assert "/cryptography/" not in Path(f"/proc/{shared.process.pid}/maps").read_text()
+
+
+def test_status_check_without_app_database_fails_with_handled_error(server: DatabaseServer) -> None:
+    """The database can disappear between two queries of a check. An error of another type would stop the server."""
+    check = """
+from swarmbus.features.databases.programs.server import connection, postgres_admin, task
+from swarmbus.kit.errors import SwarmError
+try:
+    postgres_admin.check_clients(task.ServerTask(), connection.Connection(task.ServerTask()))
+except SwarmError as error:
+    print(error)
+"""
+    server.create().query_as_superuser("drop database app with (force)", "postgres")
+    result = server.run(sys.executable, "-P", "-c", check)
+    assert result.stdout == b'database "app" does not exist\n', result.stderr.decode()
 
 
 def test_roles_have_only_their_own_access(shared: DatabaseServer) -> None:

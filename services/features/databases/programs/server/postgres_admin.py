@@ -141,7 +141,9 @@ def _maintain(task: ServerTask, admin: Connection) -> Iterator[str]:
 
 def check_clients(task: ServerTask, admin: Connection) -> tuple[dict[str, str], list[StatusWarning]]:
     """Maintain the configuration, and return the facts and warnings about it and about the sessions."""
-    name, measured = task.settings.name, msgspec.json.decode(admin.fetch_value(_MEASUREMENTS), type=dict[str, int])
+    if not (row := admin.fetch_value(_MEASUREMENTS)):
+        raise Unavailable(f'database "{APP_DATABASE}" does not exist')
+    name, measured = task.settings.name, msgspec.json.decode(row, type=dict[str, int])
     warnings = list(find_activity_warnings(name, measured))
     if message := "; ".join(_maintain(task, admin)):
         remedy = build_report_remedies(name).configuration.text
