@@ -11,6 +11,7 @@ from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.dispatcher.core.permissions.operator_volumes import (
+    EXPOSED_PREFIX,
     FIRST_REPORT_S,
     OPERATOR_VOLUMES,
     list_isolated_volumes,
@@ -27,14 +28,21 @@ from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
 from swarmbus.kit.messages.input_limits import truncate_to_size_limit
-from swarmbus.kit.model.objects import EngineDescription, Extension, LocalVolume, Node, Service
+from swarmbus.kit.model.objects import Config, EngineDescription, Extension, LocalVolume, Node, Service
 from swarmbus.kit.model.security.host_volumes import build_host_volume_report, list_host_volumes, reports_host_volumes
 from swarmbus.kit.model.security.users import KIND_SPEC
-from swarmbus.kit.model.specs import Annotations, Mount, Replicated, ServiceSpec
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, Mount, Replicated, ServiceSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
+from swarmbus.kit.model.storage.local_volumes import (
+    HeldVolume,
+    VolumeKey,
+    build_local_volume_id,
+    get_volume_key,
+    get_volume_reference_names,
+)
 from swarmbus.kit.model.typed_data.node_reports import HOST_VOLUMES
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
+from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 from tests.support.components.user_requests import (
@@ -98,7 +106,8 @@ MOUNTED, PLAIN = Service(id="s1", spec=mounting(DATA.name)), Service(id="s1", sp
     ids=["create", "add mount", "change", "roll back", "exec"],
 )
 def test_operator_is_denied_only_when_volume_is_host_volume(user, method, message, stored) -> None:
-    send(user, method, message, stored, node_with(replace(DATA, engine="")), COPY)
+    exposure = OPERATOR_VOLUMES.build(build_state(), f"{EXPOSED_PREFIX}data", (DATA.name,))
+    send(user, method, message, stored, node_with(replace(DATA, engine="")), COPY, *exposure)
     with pytest.raises(PermissionDenied, match=r"host access \(host volume site_data\)"):
         send(user, method, message, stored, node_with(DATA), COPY)
 
@@ -228,3 +237,38 @@ def test_volume_stays_exposed_after_its_service_until_admin_only_service_mounts_
     swarm.remove_service("own")
     swarm.advance_time(60)
     assert find_gained() == [("site_files", False)]
+
+
+def leave_unused_volume(*, is_admin_only: bool) -> StoreState:
+    """Return a cluster with one volume, whose service was removed."""
+    swarm = MemorySwarm(1)
+    swarm.write(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(SITE_OPERATOR)))
+    task = replace(mounting("site_files").task, driver="fake")
+    if is_admin_only:
+        task = replace(task, driver="process", container=replace(task.container, image="", command=("serve",)))
+    swarm.create_service(replace(mounting(), task=task))
+    swarm.advance_time(60)
+    swarm.remove_service("site_web")
+    swarm.advance_time(60)
+    return build_state(*swarm.state.local_volumes.values(), *swarm.state.resources.values())
+
+
+def build_change(action: str, state: StoreState) -> tuple[Any, Any]:
+    (volume,) = state.local_volumes.values()
+    if action == "mount":
+        return None, Service(id="s2", spec=mounting(volume.name))
+    if action == "remove":
+        return volume, None
+    expiry = StackEnd(stack="site", at=1.0, volumes=(get_volume_reference_names(get_volume_key(volume.held))[1],))
+    annotations = Annotations(name=expiry_record_name("site"), labels=expiry.labels)
+    return None, Config(id="c1", spec=ConfigSpec(annotations=annotations, data=b"x"))
+
+
+@pytest.mark.parametrize("user", [OPERATOR, SITE_OPERATOR], ids=["unscoped", "scoped"])
+@pytest.mark.parametrize("action", ["mount", "remove", "expire"])
+def test_operator_reaches_unused_volume_unless_admin_only_service_left_it(user, action: str) -> None:
+    state = leave_unused_volume(is_admin_only=False)
+    PermissionCheck(user, state).check_change(*build_change(action, state))
+    state = leave_unused_volume(is_admin_only=True)
+    with pytest.raises(PermissionDenied, match="volume site_files has data that only admins can use"):
+        PermissionCheck(user, state).check_change(*build_change(action, state))

@@ -27,6 +27,7 @@ from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task,
 from swarmbus.dispatcher.core.base.results import RequestResult, check_version
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions import dropped_grants
+from swarmbus.dispatcher.core.permissions.exposed_volumes import list_unexposed_leftovers
 from swarmbus.dispatcher.core.permissions.images import authorize_store_command, find_image_denial
 from swarmbus.dispatcher.core.permissions.logins import with_stored_login
 from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record, build_restored_record
@@ -66,6 +67,7 @@ from swarmbus.kit.model.security.system_secrets import find_label_purpose
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_engine, get_volume_key
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.app_variables import UNCHANGED_RECORD_LABEL, is_app_process, parse_record_revision
@@ -325,6 +327,11 @@ class PermissionCheck:
             yield _describe_protected_volume(name)
         if get_volume_key(volume.held) in self._protection.host_volumes:
             yield f"volume {name} is a host volume"
+        yield from self._judge_leftovers(lambda key: key.name == name)
+
+    def _judge_leftovers(self, is_reached: Callable[[VolumeKey], bool]) -> Iterator[str]:
+        for key in filter(is_reached, list_unexposed_leftovers(self._state)):
+            yield f"volume {key.name} has data that only admins can use, until an admin deploys a service that mounts it"
 
     def _judge_service(self, name: str, old: Service | None, new: Service | None) -> Iterator[str]:
         if old is not None and new is None and is_untrusted_build(old.spec.task):
@@ -363,6 +370,8 @@ class PermissionCheck:
         yield from self._judge_references(claims, granted)
         yield from self._judge_volumes(claims)
         yield from self._judge_unreported_volumes(claims, granted)
+        if names := {mount.source for mount in claims.volumes if mount.type is MountType.VOLUME}:
+            yield from self._judge_leftovers(lambda key: key.name in names)
         for name, hosts in claims.certificate_orders.items():
             if granted.certificate_orders.get(name) != hosts and (reason := protection.get_reason("secret", name)):
                 yield f"secret {name} {reason}"
@@ -444,6 +453,8 @@ class PermissionCheck:
     def _judge_config(self, old: Config | None, new: Config) -> Iterator[str]:
         """Judge the configs that affect a stack's services without being named in their specs."""
         expiry, known = parse_expiry_record(new), None if old is None else parse_expiry_record(old)
+        if expiry is not None and (known is None or expiry.volumes != known.volumes or expiry.at < known.at):
+            yield from self._judge_leftovers(expiry.includes_volume)
         apps = {get_stack_name(each) for each in (old, new) if each and parse_record_revision(each.spec.annotations)}
         for service in self._protection.services:
             reason = f"service {service.name} {self._protection.get_reason('service', service.name)}"

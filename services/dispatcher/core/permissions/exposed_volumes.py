@@ -1,6 +1,7 @@
-"""Finds the volumes that an operator could have written to, and that a deployment gives to a protected service.
+"""Finds the volumes that an operator could have written to, so that data doesn't cross between operators and admins.
 
-A file on such a volume can be code that the service loads, or a symbolic link to one of its secrets.
+A protected service must not get such a volume: a file on it can be code that the service loads, or a symbolic link to
+one of its secrets. An operator gets no other unused volume, because it can have a protected service's data.
 
 Invariant: a volume is exposed from the time that a service which an operator can change mounts it, until it is deleted
 or a protected service mounts it. A record for each volume lets that outlast the service and the operator.
@@ -18,11 +19,24 @@ from swarmbus.kit.messages.deployments import ExposedVolume
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.storage.local_volumes import list_volume_sources
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, list_volume_sources
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
+
+
+def _read_exposed_names(view: StoreView) -> set[str]:
+    keys = (key for key in map(OPERATOR_VOLUMES.get_key, view.resources.values()) if key.startswith(EXPOSED_PREFIX))
+    return {name for key in keys for name in OPERATOR_VOLUMES.read(view, key) or ()}
+
+
+def list_unexposed_leftovers(view: StoreView) -> list[VolumeKey]:
+    """Return the volumes that no service mounts, and that no operator could have used before."""
+    exposed = _read_exposed_names(view)
+    mounted = MountedVolumes(Claims(each.spec) for each in view.services.values())
+    keys = {get_volume_key(each.held) for each in view.local_volumes.values() if each.name not in exposed}
+    return sorted((key for key in keys if not mounted.may_include(key.name)), key=lambda key: (key.name, key.engine))
 
 
 class VolumeExposure:
@@ -30,8 +44,7 @@ class VolumeExposure:
 
     def __init__(self, view: StoreView) -> None:
         self._scopes = list_operator_scopes(view)
-        keys = (key for key in map(OPERATOR_VOLUMES.get_key, view.resources.values()) if key.startswith(EXPOSED_PREFIX))
-        self.recorded = {name for key in keys for name in OPERATOR_VOLUMES.read(view, key) or ()}
+        self.recorded = _read_exposed_names(view)
         self.existing = {each.name for each in view.local_volumes.values()}
         self.exposed: set[str] = set()
         self._unprotected: set[str] = set()

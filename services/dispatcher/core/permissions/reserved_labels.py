@@ -66,8 +66,8 @@ def parse_stack_expiry(annotations: Annotations) -> stack_expiry.StackEnd | None
 def _lists_own_volumes(target: LabeledObjectType, annotations: Annotations) -> bool:
     """Return whether an operator may list these volumes for removal when the stack expires.
 
-    Any Docker volume is allowed, because an operator could already mount and empty an unused one. A native process's
-    volume is allowed only if it belongs to the stack.
+    Any Docker volume is allowed, because only those with the stack's prefix are removed. A native process's volume is
+    allowed only if it belongs to the stack.
     """
     expiry = parse_stack_expiry(annotations)
     return expiry is not None and all(
