@@ -120,9 +120,11 @@ def check_peer_connectivity(
                 else f"allow UDP between both nodes in firewalls, to port {peer.port} on that node; if it has just "
                 "started, wait a moment",
             )
-    reachable = sum(now - peer.last_handshake_at <= PEER_TIMEOUT_S for peer in peers)
-    if reachable:
-        yield ok_finding("overlay", f"{reachable} of {len(peers)} other nodes are reachable")
+    # A handshake doesn't prove that its peer is still up, so report how old the evidence is.
+    ages_s = [age_s for peer in peers if (age_s := now - peer.last_handshake_at) <= PEER_TIMEOUT_S]
+    if ages_s:
+        text = f"{len(ages_s)} of {len(peers)} other nodes completed a handshake in the last {max(ages_s):.0f} seconds"
+        yield ok_finding("overlay", text)
 
 
 def _check_path_mtu(addr: str, status: OverlayStatus) -> DiagnosticFinding | None:

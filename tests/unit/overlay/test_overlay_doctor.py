@@ -61,7 +61,7 @@ def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
     assert [each.level for each in found] == [FindingSeverity.WARNING, FindingSeverity.WARNING, FindingSeverity.FINE]
     assert "10.0.0.3" in found[1].what
     assert "port 4246" in found[1].remedy
-    assert "1 of 3" in found[2].what
+    assert found[2].what == "1 of 3 other nodes completed a handshake in the last 100 seconds"
 
 
 def test_failed_probes_override_recent_handshake() -> None:
