@@ -253,7 +253,6 @@ class RoutingTablePublisher:
             self.gateways_without_reports.add(node)
         if request.was_busy:
             self.record_gateway_load(node, 1.0)
-        self._routes.builder.record_gateway_discovery(node, is_served=request.serves_discovery)
         if request.mesh_port or self._routes.builder.is_stale:
             self._routes.builder.record_gateway_mesh_port(self._state, node, request.mesh_port)
             self._wake()

@@ -38,7 +38,7 @@ def render_prometheus_targets(routes: Iterable[Route]) -> bytes:
             },
         }
         for route in _sort_routes(routes)
-        if route.protocol is Protocol.TCP
+        if route.is_listed and route.protocol is Protocol.TCP
     ]
     return _encode_yaml_safe_json(groups)
 

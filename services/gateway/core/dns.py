@@ -92,6 +92,8 @@ class Zone:
         self._services: dict[str, dict[str, Backend]] = {}
         self._ports: dict[tuple[str, str, str], Sequence[Backend]] = {}
         for route in routes:
+            if not route.is_listed:
+                continue
             service = route.service_name.lower()
             # Omit the task addresses from DNS if the port has access controls, because an external proxy that connected
             # to the tasks directly would bypass those controls.

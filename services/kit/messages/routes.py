@@ -137,6 +137,8 @@ class Route(Value, frozen=True, kw_only=True):
     """
     is_logged: bool = False
     """Whether a user has requested the service's request log, so that gateways log even without ``access-log``."""
+    is_listed: bool = True
+    """Whether external service discovery includes the route. The leader of 0.5.0 lists and opens every route."""
 
     @property
     def has_single_backend(self) -> bool:

@@ -50,7 +50,9 @@ def test_cluster_works_on_ipv6_only(tmp_path: Path) -> None:
         port = published.rpartition(":")[2]
         task = ("python3", "-m", "http.server", "--bind", "::1", "{{.Task.Port}}")
         options = ("--replicas", "2", "--publish", f"{port}:80", "--driver", "process")
-        first.swarmctl("service", "create", "--name", "web", *options, "--", *task)
+        first.swarmctl(
+            "service", "create", "--name", "web", "--label", "swarmbus.discovery=true", *options, "--", *task
+        )
         wait_until(lambda: "Directory listing" in fetch(published), "the published port responds")
         assert "swarmbus_" in fetch(metrics, "/metrics")
         assert "web" in fetch(discovery, "/v1/discovery/prometheus")

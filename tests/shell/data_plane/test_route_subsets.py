@@ -259,6 +259,16 @@ def test_gateways_that_need_every_backend_get_them_in_their_first_table():
     run_async(scenario())
 
 
+def test_gateway_that_serves_discovery_opens_no_task_port():
+    async def scenario():
+        async with LargeCluster() as cluster:
+            await (await cluster.connect("n1", serves_discovery=True)).receive()
+            cluster.flush()
+            assert not any(each.is_discoverable for each in await (await cluster.connect("n2")).receive())
+
+    run_async(scenario())
+
+
 def test_tasks_are_reachable_before_their_own_gateways_have_reconnected():
     async def scenario():
         async with LargeCluster() as cluster:

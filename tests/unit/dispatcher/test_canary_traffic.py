@@ -58,7 +58,7 @@ def test_older_gateway_selects_no_canary_tasks_but_relays_to_those_on_its_node()
 
 def test_discovery_and_dns_omit_canary_tasks() -> None:
     swarm = start_release()
-    route = build_route(swarm)
+    route = replace(build_route(swarm), is_listed=True)
     [canary] = (each for each in route.backends if each.is_canary)
     assert f":{canary.port}".encode() not in render_prometheus_targets([route])
     found = Zone([route]).find(("_8080", "_tcp", "web"))

@@ -7,6 +7,8 @@ import pytest
 
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, needs_new_version
+from swarmbus.gateway.core.discovery import render_prometheus_targets
+from swarmbus.gateway.core.dns import Zone
 from swarmbus.gateway.plane.worker import _build_backend_target
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.messages.routes import Route
@@ -62,6 +64,12 @@ class Harness:
 
     def label(self, name: str, **labels: str) -> None:
         self.write(build_update_op(with_labels(self.state.nodes[NodeId(name)], **labels)))
+
+    def label_service(self, labels: dict[str, str]) -> None:
+        service = self.state.services[ServiceId("s")]
+        spec = _replace(service.spec, annotations=_replace(service.spec.annotations, labels=labels))
+        self.write(build_update_op(_replace(service, spec=spec)))
+        self.builder.refresh(self.state)
 
     def route(self) -> Route:
         (route,) = self.builder.build_full_table().routes
@@ -285,24 +293,25 @@ def test_route_backend_is_marked_isolated_unless_task_uses_host_network(
 def test_restricted_port_is_never_reached_directly(ingress: IngressConfig) -> None:
     harness = Harness(ingress)
     harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
-    harness.builder.record_gateway_discovery(NodeId("n1"), is_served=True)
-    harness.builder.refresh(harness.state)
+    harness.label_service({"swarmbus.discovery": "true"})
     assert {(each.is_private, each.is_discoverable) for each in harness.route().backends} == {(True, False)}
 
 
-def test_task_ports_are_open_only_while_a_gateway_serves_discovery() -> None:
+@pytest.mark.parametrize("label", ["swarmbus.discovery", "traefik.enable"])
+def test_tasks_are_open_and_listed_only_while_service_has_discovery_label(label: str) -> None:
     harness = Harness(IngressConfig())
-    for is_served in (False, True, False):
-        harness.builder.record_gateway_discovery(NodeId("n1"), is_served=is_served)
-        harness.builder.refresh(harness.state)
-        assert {each.is_discoverable for each in harness.route().backends} == {is_served}
+    for labels, is_open in (({}, False), ({label: "True"}, True), ({label: "false"}, False)):
+        harness.label_service(labels)
+        routes = [harness.route()]
+        assert {each.is_discoverable for each in routes[0].backends} == {is_open}
+        assert (b"web" in render_prometheus_targets(routes)) is is_open
+        assert (Zone(routes).find(("web",)) is not None) is is_open
 
 
 def test_public_port_does_not_open_target_of_restricted_port() -> None:
     harness = Harness(IngressConfig(allow=("192.0.2.0/24",)), None, PortConfig(target_port=80, published_port=8081))
     harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
-    harness.builder.record_gateway_discovery(NodeId("n1"), is_served=True)
-    harness.builder.refresh(harness.state)
+    harness.label_service({"swarmbus.discovery": "true"})
     routes = harness.builder.build_full_table().routes
     assert {(each.is_private, each.is_discoverable) for route in routes for each in route.backends} == {(True, False)}
 

@@ -51,7 +51,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import get_wake_timeout_s
 from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
-from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS
+from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS, is_listed_for_discovery
 from swarmbus.kit.model.networking.sites import is_reached_by_tunnel
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
@@ -119,7 +119,6 @@ class RouteTableBuilder:
 
         After a leader change, gateways reconnect over many seconds. Until then, their tasks would be unreachable.
         """
-        self._discovery_nodes: set[NodeId] = set()
         self._logged: set[ServiceId] = set()
         self._ingress_config = _cluster_ingress_config(view)
         self.epoch = 0
@@ -305,13 +304,6 @@ class RouteTableBuilder:
             self._mark_node_services_stale(view, node)
         self._mesh_ports[node] = port
 
-    def record_gateway_discovery(self, node: NodeId, *, is_served: bool) -> None:
-        """Record whether a node's gateway serves service discovery to external clients."""
-        if is_served != (node in self._discovery_nodes):
-            self._discovery_nodes ^= {node}
-            if self._discovery_nodes <= {node}:  # Only the first and the last of these gateways change the routes.
-                self._stale |= dict.fromkeys((*self._of_service, *self._prepared))
-
     def _mark_node_services_stale(self, view: StoreView, node: NodeId) -> None:
         services = (task.service_id for task in view.tasks_of_node(node).values())
         self._stale |= dict.fromkeys(each for each in services if each in self._of_service or each in self._prepared)
@@ -344,8 +336,6 @@ class RouteTableBuilder:
     def _on_node_change(self, view: StoreView, event: ObjectChangeEvent, node: objects.Node) -> None:
         """Mark the routes that a node change affects: its tasks' backends, and ports that are limited to certain nodes."""
         old = event.old if event.new is not None else None
-        if event.new is None:
-            self.record_gateway_discovery(node.id, is_served=False)
         if not isinstance(old, objects.Node) or _node_fields_for_backends(old) != _node_fields_for_backends(node):
             self._mark_node_services_stale(view, node.id)
         if not isinstance(old, objects.Node) or _node_fields_for_constraints(old) != _node_fields_for_constraints(node):
@@ -367,8 +357,7 @@ class RouteTableBuilder:
         tasks = sorted(HeldTasks(view, service).select_routable(tasks), key=lambda task: (task.slot, task.id))
         canary_tasks = find_canary_tasks(view, service, tasks)
         autoscale, canary = get_active_autoscale(service.spec), get_canary_status(service)
-        # Traefik keeps its configuration while no gateway serves discovery, as during a leader change.
-        is_listed = bool(self._discovery_nodes) or service.spec.annotations.labels.get("traefik.enable") == "true"
+        is_listed = is_listed_for_discovery(service.spec)
         indexed = [(task, _index_reported_ports(task)) for task in tasks]
         # Published ports with the same target share a port of the task, so one of them must not open it for the others.
         restricted = {(port.target_port, port.protocol) for port in ports if is_restricted(port.ingress)}
@@ -412,6 +401,7 @@ class RouteTableBuilder:
                 hold_s=get_wake_timeout_s(port.ingress) if autoscale and not autoscale.min_replicas else 0.0,
                 is_asleep=is_asleep(service),
                 is_logged=service.id in self._logged,
+                is_listed=is_listed,
                 stack=objects.get_stack_name(service) if http and http.basic_auth_secret else "",
                 canary_version=0 if canary is None else service.spec_version,
                 canary_percent=0.0 if canary is None else canary.percent,

@@ -22,6 +22,7 @@ Each is reserved for its task on all of the node's addresses.
 UNCOUNTED_TASK_PORTS_MAX: Final = 10
 """With this few ports for each task, it takes 1,000 tasks on a node to use all task ports. Quotas limit those."""
 PROXY_LABELS: Final = "traefik."
+DISCOVERY_LABEL: Final = "swarmbus.discovery"
 ROUTE_BYTES: Final = 400
 """An upper bound for the names, IDs, and flags of one route."""
 
@@ -39,6 +40,12 @@ NODE_LISTS: Final = ("nodes", "")
 REDIRECTS: Final = ("redirect", "routes")
 REDIRECT_BYTES: Final = ("redirect", "bytes")
 """The size of the settings of port 80, which every redirect route in the cluster repeats."""
+
+
+def is_listed_for_discovery(spec: ServiceSpec) -> bool:
+    """Return whether a service's labels allow external clients to find its tasks, and to connect to them directly."""
+    labels = spec.annotations.labels
+    return any(labels.get(each, "").lower() == "true" for each in (DISCOVERY_LABEL, f"{PROXY_LABELS}enable"))
 
 
 def compute_route_cost(spec: ServiceSpec) -> RouteCost:
