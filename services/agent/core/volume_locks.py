@@ -18,6 +18,7 @@ and processes, which are those that aren't this node's tasks. ``shell.foreign_wr
 
 A migrated stack's data has writers in only one cluster. A task therefore waits for that stack's Docker Swarm containers
 on any volume. On a host path, only the stack's own tasks wait, because stacks often share one, such as a log directory.
+A container also waits for the Docker Swarm service with its own name, as after an import.
 
 Invariant: a task that may still be running counts as a writer, regardless of what happened to its node, agent, or
 container engine.
@@ -228,7 +229,8 @@ def find_migrated_container(
         if _uses(each, data, counts_parent=each.stack == stack):
             wait = _describe_foreign_container(data.volume or data.path, each, host)
             move = f"remove this task's service and move the stack with `swarmctl import docker --stack {each.stack}`"
-            return wait if each.state == "created" else replace(wait, remedy=f"{move}, or {wait.remedy}")
+            can_move = each.stack and each.state != "created"
+            return replace(wait, remedy=f"{move}, or {wait.remedy}") if can_move else wait
     return None
 
 

@@ -67,12 +67,14 @@ class ForeignWriterDetector:
         self._migrated_stacks = {each.removeprefix(MIGRATED_LABEL_PREFIX) for each in labels} - {""}
 
     async def find_migrated(self, entry: ManagedTask) -> VolumeWait | None:
-        """Return the wait for a migrated stack that writes to a task's data from Docker Swarm, or None."""
+        """Return the wait for a migrated stack or service that writes to a task's data from Docker Swarm, or None."""
         stack = entry.spec.annotations.labels.get(STACK_LABEL, "")
         own = self._migrated_stacks & {stack}
-        targets = sorted(each for each in entry.write_targets if each.engine or (own and each.name.startswith("/")))
+        is_container = entry.spec.task.driver == "docker"
+        counts_paths = bool(own) or is_container
+        targets = sorted(x for x in entry.write_targets if x.engine or (counts_paths and x.name.startswith("/")))
         engine = self._engines().get("docker")
-        if not (targets and self._migrated_stacks and isinstance(engine, SupportsForeignMounts)):
+        if not (targets and (self._migrated_stacks or is_container) and isinstance(engine, SupportsForeignMounts)):
             return None
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -83,15 +85,15 @@ class ForeignWriterDetector:
         # A migration leaves exited containers. They count only for a task that has seen Docker Swarm run the stack.
         has_waited = get_status_reason(entry.machine.status).code is ReasonCode.VOLUME_IN_USE
         containers = [each for each in listing.containers if has_waited or each.state != "exited"]
-        containers = [each for each in containers if each.stack in self._migrated_stacks]
+        twins = [each for each in containers if each.service == entry.spec.annotations.name and not each.swarmbus_node]
+        containers = [each for each in containers if each.stack in self._migrated_stacks or each in twins]
 
         def find_rival(resolve: Callable[[str], str]) -> VolumeWait | None:
             for target in targets:
                 data = locate_data(target.name, directory=listing.volumes.get(target.name, ""))
                 data = data._replace(path=data.path and resolve(data.path))
-                rivals = (
-                    _resolve_mount_paths(each, resolve) for each in containers if target.engine or each.stack in own
-                )
+                candidates = (each for each in containers if target.engine or each.stack in own or each in twins)
+                rivals = (_resolve_mount_paths(each, resolve) for each in candidates)
                 if found := find_migrated_container(data, stack, rivals, self._hostname):
                     return found
             return None

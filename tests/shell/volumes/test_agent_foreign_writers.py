@@ -162,3 +162,20 @@ def test_exited_container_of_migrated_stack_counts_only_when_task_was_waiting(
             await dispatcher.saw(task_id(1), TaskState.RUNNING)
 
     run_async(scenario())
+
+
+@pytest.mark.parametrize("target", [VOLUME, PATH])
+@pytest.mark.parametrize(
+    ("changes", "waits"), [({}, True), ({"service": "other"}, False), ({"swarmbus_node": "n9"}, False)]
+)
+def test_container_waits_for_docker_swarm_service_with_its_name_without_migration(
+    target: WritableLocation, changes: dict[str, Any], *, waits: bool
+) -> None:
+    engine = Engine(replace(OLD, stack="", **changes))
+    detector = ForeignWriterDetector(lambda: {"docker": engine}, list, Mock(hostname="h1"))
+    entry = Mock(spec_set=["spec", "write_targets", "machine"], write_targets={target})
+    entry.spec, entry.machine.status = make_spec("docker", name="shop_db"), TaskStatus()
+    wait = run_async(detector.find_migrated(entry))
+    assert (wait and wait.remedy) == (
+        "run `docker service scale shop_db=0` on a Docker Swarm manager" if waits else None
+    )

@@ -16,6 +16,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global
+from swarmbus.features.swarm_migration.core.data_locations import list_written, restrict_to_hosts
 from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerConfig,
     DockerNetwork,
@@ -23,6 +25,7 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerSecret,
     DockerService,
     DockerSwarmState,
+    list_placed_slots,
 )
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec, Ids
 from swarmbus.features.swarm_migration.core.steps import Action, ImportStep, Kind, Obstacle
@@ -146,7 +149,15 @@ def _plan_service_import(
         if check.rejects:
             return step.block(Obstacle(check.text))
     warnings = (*(each.text for each in checks), *find_differences([spec], ()))
-    return replace(step, service=service.spec, warnings=warnings, waits_for_docker=any(each.blocks for each in checks))
+    step = replace(step, service=service.spec, warnings=warnings, waits_for_docker=any(each.blocks for each in checks))
+    if stopped is not None or not any(each.path for each in list_written(spec)):
+        return step  # A stack's migration places its services itself.
+    hosts = {docker.hosts.get(node, node) for _, node in list_placed_slots(tasks)}
+    joined = {node.description.hostname for node in view.nodes.values()}
+    if hosts - joined and not is_global(spec):
+        return step.block(Obstacle(f"its data is on host {min(hosts - joined)}, which has not joined this cluster"))
+    step = replace(step, waits_for_docker=any(task.is_active for task in tasks))
+    return restrict_to_hosts(step, hosts, joined)
 
 
 def _format_labels(labels: Mapping[str, str]) -> str:

@@ -67,10 +67,12 @@ async def apply_service_import(
     if blocked := [step.name for step in plan.steps if step.is_blocked and step.kind is Kind.SERVICE]:
         observer.on_problem(f"not imported: {', '.join(blocked)}", "fix the problems above, and import again")
     waiting = [step.name for step in created if step.waits_for_docker]
-    for name in waiting:
+    for step in (each for each in created if each.waits_for_docker):
+        name = step.name
+        stop = f"rm {name}" if step.get_service().replicas is None else f"scale {name}=0"
         observer.on_problem(
-            f"service {name} was imported, but cannot start while Docker Swarm uses its volume",
-            f"run `docker service scale {name}=0`; the task then starts automatically: see `swarmctl why {name}`",
+            f"service {name} was imported, but cannot start while Docker Swarm uses its data",
+            f"run `docker service {stop}`; the task then starts automatically: see `swarmctl why {name}`",
         )
     outcome = Outcome(is_ok=not (errors or blocked or waiting), cause=errors[0] if errors else None)
     # The other services may depend on one that can't start.
