@@ -9,6 +9,11 @@
 ARG BASE=python:3.11-slim
 FROM ${BASE}
 
+# Native processes need bubblewrap, and a container that may create namespaces, unless SWARMBUS_ALLOW_UNSANDBOXED is set.
+RUN if command -v apt-get >/dev/null && ! command -v bwrap >/dev/null; then \
+        apt-get update && apt-get install -y --no-install-recommends bubblewrap && rm -rf /var/lib/apt/lists/*; \
+    fi
+
 WORKDIR /opt/swarmbus
 COPY requirements-node.lock ./
 RUN python3 -m pip install --no-cache-dir --disable-pip-version-check --root-user-action=ignore \

@@ -14,6 +14,9 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 30s
   init: true
+  environment: &environment
+    # An unprivileged container can't create sandboxes, so the tasks of a node can read one another's volumes.
+    SWARMBUS_ALLOW_UNSANDBOXED: "true"
 
 services:
   manager1:
@@ -27,6 +30,7 @@ services:
     ports:
       - "${SWARM_PUBLISH:-127.0.0.1:8080-8089:8080-8089}"
     environment:
+      <<: *environment
       SWARM_WORKER_TOKENS: /run/swarmbus-worker-tokens
     volumes:
       - manager-tokens:/run/swarmbus-tokens

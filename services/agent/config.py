@@ -19,6 +19,8 @@ class AgentSettings(ProcessSettings, frozen=True, kw_only=True):
     """
     docker_socket: str = "/var/run/docker.sock"
     """Path of the Docker Engine socket."""
+    allow_unsandboxed: bool = False
+    """Whether a root node that can't create sandboxes runs native processes anyway. They can read other volumes."""
     generic_resources: tuple[str, ...] = ()
     """Generic resources, as a JSON list of ``KIND=AMOUNT`` or ``KIND=name`` entries; for example
     ``["GPU=gpu0", "GPU=gpu1", "SSD=2"]``.

@@ -117,12 +117,16 @@ class DriverContext:
     hostname: str
     addr: str
     """The host's advertised address, on which ports are opened for other nodes. Empty means all addresses."""
+    is_addr_known: bool = True
+    """False if ``addr`` is loopback only because the advertised name didn't resolve, or the host had no route."""
     state_dir: Path
     """The node's state directory. A driver stores its files in the subdirectory ``worker/<driver>``."""
     run_dir: Path
     """The node's socket directory (mode 0700)."""
     docker_socket: str = "/var/run/docker.sock"
     """Path of the Docker Engine socket, which may not exist."""
+    allow_unsandboxed: bool = False
+    """Whether a root node that can't create sandboxes runs native processes anyway."""
     ports: PortRange | None = None
     """The port range for tasks on the node's network, shared by all drivers. If None, the driver uses its own range."""
     credentials: Credentials = field(default_factory=Credentials)

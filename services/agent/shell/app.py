@@ -62,7 +62,7 @@ from swarmbus.kit.model.typed_data.node_reports import (
     TUNNEL,
 )
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
-from swarmbus.kit.runtime.host.local_address import own_address
+from swarmbus.kit.runtime.host.local_address import LOOPBACK, own_address
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -409,9 +409,11 @@ class AgentApp(DeferredReadinessMixin):
             cluster_id=facts.cluster_id,
             hostname=read_host_facts(self._settings).hostname,
             addr=self._local,
+            is_addr_known=self._local != LOOPBACK or self._get_advertise_address() in {LOOPBACK, "localhost"},
             state_dir=self._settings.state_dir,
             run_dir=self._settings.run_dir,
             docker_socket=self._settings.docker_socket,
+            allow_unsandboxed=self._settings.allow_unsandboxed,
             ports=PortRange(facts.node_id, self._local),
             credentials=self._credentials,
             clock=self._runtime.clock,

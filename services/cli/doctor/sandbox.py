@@ -17,7 +17,7 @@ _LOAD_UBUNTU_PROFILE = (
     "/etc/apparmor.d/ && apparmor_parser -r /etc/apparmor.d/bwrap-userns-restrict"
 )
 """Lets an ordinary user run bubblewrap on Ubuntu 24.04, as later releases do. Its children get no capabilities."""
-_EFFECT = "native processes run without a sandbox, and tasks that require one are rejected"
+_EFFECT = "native processes have no sandbox, so a root node rejects them by default, and others don't isolate them"
 
 
 async def check_sandbox_support() -> DiagnosticFinding:

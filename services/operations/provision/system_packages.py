@@ -15,7 +15,7 @@ from swarmbus.operations.provision import remote_install, remote_packages
 from swarmbus.operations.provision.remote_host import RemoteHost
 
 _CONSEQUENCES: Final = {
-    "bwrap": "native processes are not isolated, and can find a volume DATA only through $SWARMBUS_VOLUME_DATA",
+    "bwrap": "a root node rejects native processes, and any other node doesn't isolate them",
     "nft": "task ports are open to other hosts, and overlay networks are unavailable",
     "ip": "overlay networks are unavailable",
     "conntrack": "connections to a lost task on an overlay network are not reset",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import shutil
 import sys
@@ -52,13 +51,22 @@ def install_in_home_of_root(host: MinimalRoot) -> Path:
 
 
 @contextmanager
-def first_run(host: MinimalRoot, directory: Path, programs: Path, home: str, user: str = "root") -> Iterator[Shell]:
+def first_run(
+    host: MinimalRoot,
+    directory: Path,
+    programs: Path,
+    home: str,
+    user: str = "root",
+    *,
+    allow_unsandboxed: bool = False,
+) -> Iterator[Shell]:
     """Deploy the example and restore a row. Only swarmbus's commands run on the host, which has no curl."""
     work = directory / "work"
     shutil.copytree(ROOT / "examples/todo", work / "examples/todo")
     host.run("chown", "-R", user, work)
     with closing(Shell(directory, {"HOME": home} | language_runtimes.build_offline_environment(work))) as shell:
         enter = shlex.join(host.wrapper(user)) + f' env -C "$PWD" -u PYTHONPATH PATH={programs}:/usr/sbin:/usr/bin'
+        enter += " SWARMBUS_ALLOW_UNSANDBOXED=true" if allow_unsandboxed else ""
         for name in ("supervisor", "swarmctl"):
             (directory / "bin" / name).write_text(f'#!/bin/sh\nexec {enter} {name} "$@"\n')
         start, transcript, restore, _ = read_first_run()
@@ -78,14 +86,11 @@ def first_run(host: MinimalRoot, directory: Path, programs: Path, home: str, use
 
 def test_root_with_private_python_and_failing_bubblewrap(host: MinimalRoot, directory: Path) -> None:
     host.path("/usr/bin/bwrap").write_text("#!/bin/sh\necho 'bwrap: Operation not permitted' >&2\nexit 1\n")
-    with first_run(host, directory, install_in_home_of_root(host), "/root") as shell:
+    with first_run(host, directory, install_in_home_of_root(host), "/root", allow_unsandboxed=True) as shell:
         assert host.path("/root").stat().st_mode & 0o777 == 0o700
-        created = shell.run("swarmctl service create --name job --driver process -e OUT=/root -- sleep 1000")[1]
-        assert "runs as root to reach a path in /root" in created
-        issue = re.compile(r"service job runs as root.*?`(swarmctl [^`]*)`", re.DOTALL)
-        remedy = wait_until(lambda: issue.search(shell.run("swarmctl why")[1]), "the task is reported")[1]
-        assert shell.run(remedy)[0] == 0
-        wait_until(lambda: "runs as root" not in shell.run("swarmctl why")[1], "the issue is resolved")
+        shell.run("swarmctl service create -d --name job --driver process -e OUT=/root -- sleep 1000")
+        wait_until(lambda: "cannot enter /root" in shell.run("swarmctl why job")[1], "the task is rejected")
+        assert shell.run("swarmctl service update --user root job")[0] == 0
         # Tasks keep running, and need their files, while the node is down.
         assert shell.run("supervisor down --state-dir ~/swarm/n1")[0] == 0
         for name in ("", "worker", "worker/process", "worker/volumes", "worker/runtimes"):
@@ -101,7 +106,7 @@ def test_root_with_private_python_and_sandbox(host: MinimalRoot, directory: Path
 @pytest.mark.slow
 def test_root_without_bubblewrap(host: MinimalRoot, directory: Path) -> None:
     host.path("/usr/bin/bwrap").unlink()
-    with first_run(host, directory, host.install("/opt/swarmbus"), "/srv") as shell:
+    with first_run(host, directory, host.install("/opt/swarmbus"), "/srv", allow_unsandboxed=True) as shell:
         assert "runs as root" not in shell.run("swarmctl why")[1]
 
 

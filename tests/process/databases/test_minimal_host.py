@@ -44,6 +44,7 @@ def minimal_cluster(directory: Path, count: int, *without: str) -> Iterator[tupl
         for root in roots:
             node = cluster.prepare_node()
             node.wrapper = root.wrapper()
+            node.environment |= {"SWARMBUS_ALLOW_UNSANDBOXED": str("bwrap" in without).lower()}
             node.start()
         stack.callback(cluster.stop_tasks)
         yield cluster, Databases(cluster.manager.control_socket, roots[0].wrapper())

@@ -178,7 +178,8 @@ def test_operator_runtime_is_installed_for_its_stack_and_runs_confined(cluster: 
 def test_later_node_without_sandbox_gets_runtime_from_cluster(cluster: Cluster, tmp_path: Path) -> None:
     hide = f'mount --bind {os.devnull} "$(command -v bwrap)" && exec "$@"'
     second = cluster.create_node(1, "manager", ("unshare", "--mount", "sh", "-c", hide, "sh"))
-    second.start().wait_log("native processes run without a sandbox")
+    second.environment |= {"SWARMBUS_ALLOW_UNSANDBOXED": "true"}
+    second.start().wait_log("native processes have no sandbox")
     cluster.wait_for_image_store("n2")
     offline = {CACHE_VARIABLE: str(tmp_path / "cache"), MIRROR_VARIABLE: (tmp_path / "absent").as_uri()}
     assert cluster.upload(second.control_socket, env=offline) == [resolve_runtime_image(POSTGRES)]

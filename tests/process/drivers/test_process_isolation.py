@@ -47,7 +47,9 @@ def script(text: str, **fields: object) -> ContainerSpec:
 
 def without_sandboxes(shop: ProcessDriverHarness) -> None:
     """Simulate a node without bubblewrap."""
-    shop.driver._state = msgspec.structs.replace(shop.driver._state, no_sandbox="a test says so")
+    shop.driver._state = msgspec.structs.replace(
+        shop.driver._state, no_sandbox="a test says so", allow_unsandboxed=True
+    )
 
 
 async def run_task(shop: ProcessDriverHarness, name: str, container: ContainerSpec) -> list[str]:
@@ -106,10 +108,8 @@ def test_each_task_has_own_user_and_reads_only_own_secrets(is_sandboxed: bool) -
     run_with_sandbox_mode(is_sandboxed, work)
 
 
-@pytest.mark.parametrize("is_sandboxed", SANDBOX_MODES)
-def test_isolated_task_can_run_scripts_from_private_directory_named_in_its_spec(
-    is_sandboxed: bool, tmp_path: Path
-) -> None:
+@pytest.mark.skipif(bool(NO_SANDBOX), reason=f"this host doesn't support sandboxes: {NO_SANDBOX}")
+def test_isolated_task_can_run_scripts_from_private_directory_named_in_its_spec(tmp_path: Path) -> None:
     project = tmp_path / "project"
     project.mkdir(mode=0o700)
     (project / "helper.sh").write_text("echo helped")
@@ -125,7 +125,7 @@ def test_isolated_task_can_run_scripts_from_private_directory_named_in_its_spec(
         for number, container in enumerate(commands):
             assert await run_task(shop, f"t{number}", container) == ["helped"], container
 
-    run_with_sandbox_mode(is_sandboxed, work)
+    run(work)
 
 
 @needs_root

@@ -22,6 +22,7 @@ def test_native_processes_run_as_node_user_when_node_lacks_root_capabilities(tmp
     with Swarm(tmp_path) as swarm:
         node = swarm.node("n1")
         node.wrapper = DROP_CAPABILITIES
+        node.environment |= {"SWARMBUS_ALLOW_UNSANDBOXED": "true"}
         node.start()
         script = 'id -u; echo kept >"$SWARMBUS_VOLUME_DATA/file" && cat "$SWARMBUS_VOLUME_DATA/file"; exec sleep 1000'
         create = ("service", "create", "--name", "web", "--driver", "process", "--health-cmd", "true")

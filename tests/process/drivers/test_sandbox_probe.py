@@ -106,11 +106,11 @@ def test_unusable_sandbox_is_reported_and_rejects_tasks_that_require_it(
 ) -> None:
     (tmp_path / "setup").write_text(setup)
     seen = observe_host(tmp_path, "bwrap", wrapper, "--perms")
-    assert seen["doctor"].startswith("warning: native processes run without a sandbox")
+    assert seen["doctor"].startswith("warning: native processes have no sandbox")
     assert remedy in seen["doctor"]
-    assert int(seen["default"]) != 0, "the task still has its own user"
+    assert "rejected: this node cannot isolate the task" in seen["default"]
     assert "rejected: container.isolation: this node cannot create a sandbox" in seen["required"]
-    assert "native processes run without a sandbox" in seen["log"]
+    assert "native processes have no sandbox" in seen["log"]
 
 
 def test_sandbox_works_under_apparmor_after_suggested_command(tmp_path: Path) -> None:

@@ -40,7 +40,9 @@ def home() -> Iterator[Path]:
 
 async def start(shop: ProcessDriverHarness, name: str, script: str, *, has_sandbox: bool = False, **fields):
     if not has_sandbox:
-        shop.driver._state = msgspec.structs.replace(shop.driver._state, no_sandbox="a test disables it")
+        shop.driver._state = msgspec.structs.replace(
+            shop.driver._state, no_sandbox="a test disables it", allow_unsandboxed=True
+        )
     container = ContainerSpec(**{"command": ("sh", "-c", script), "isolation": "process", **fields})
     node = replace(NODE, volumes_dir=str(shop.state_dir / "worker/volumes"))
     return await shop.running(bundle_of(name, container, node=node))
@@ -69,12 +71,21 @@ def test_url_grants_no_access(home: Path, has_sandbox: bool) -> None:
     run(work)
 
 
-def test_only_private_path_that_admin_controls_makes_task_root_and_is_reported(home: Path) -> None:
+def test_root_node_without_sandbox_runs_only_tasks_that_opt_out_of_isolation() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
-        controller = await start(shop, "t1", f"id -u; cat {home}/marker")
-        await controller.wait()
-        assert await text_of(controller) == ["0", "private"]
-        assert (await controller.inspect()).word == f"runs as root to reach a path in {home}"
+        shop.driver._state = msgspec.structs.replace(shop.driver._state, no_sandbox="a test disables it")
+        with pytest.raises(Rejected, match="cannot isolate the task: a test disables it; install bubblewrap"):
+            await output(shop, "t1", "id -u", has_sandbox=True)
+        assert await output(shop, "t2", "id -u", has_sandbox=True, isolation="none") == ["0"]
+
+    run(work)
+
+
+def test_private_path_never_makes_task_root(home: Path) -> None:
+    async def work(shop: ProcessDriverHarness) -> None:
+        with pytest.raises(Rejected, match=f"cannot enter {home}.* set --user root"):
+            await start(shop, "t1", f"cat {home}/marker")
+        assert await output(shop, "t2", f"cat {home}/marker", user="root") == ["private"]
         with TemporaryDirectory(dir="/tmp") as shared:
             os.chmod(shared, 0o1777)
             os.symlink(home, f"{shared}/link")

@@ -50,7 +50,9 @@ def run_with_sandbox_mode(
 ) -> None:
     async def wrapped(shop: ProcessDriverHarness) -> None:
         if not is_sandboxed:
-            shop.driver._state = msgspec.structs.replace(shop.driver._state, no_sandbox="a test says so")
+            shop.driver._state = msgspec.structs.replace(
+                shop.driver._state, no_sandbox="a test says so", allow_unsandboxed=True
+            )
         await work(shop)
 
     run(wrapped)

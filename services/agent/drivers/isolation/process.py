@@ -4,8 +4,10 @@ The task runs as an unprivileged user that it shares only with tasks that use th
 node supports one. It can read world-readable files, but not files that only their owner can read. Paths that its
 spec names are made visible even if a parent directory is inaccessible, such as a project in root's home directory.
 
-Invariant: such a task runs as root only if its spec names a private path, and the node has no sandbox. The locations of
-swarmbus, of the node's state, and of the programs on the node's search path never change a task's user.
+Invariants:
+
+- A node that runs as root starts such a task without a sandbox only if it has the setting ``allow_unsandboxed``.
+- If the node can switch users, such a task never runs as root.
 
 An agent that isn't root can't switch users. Only the sandbox then isolates the task, and without a sandbox the task
 runs unisolated.
@@ -60,6 +62,15 @@ def wants_default_isolation(container: ContainerSpec) -> bool:
     return container.isolation == PROCESS_ISOLATION and not container.user and not container.groups
 
 
+def check_sandbox_available(container: ContainerSpec, no_sandbox: str) -> None:
+    """Raise Rejected if a root node can't give a task its default sandbox, which hides the volumes of other tasks."""
+    if no_sandbox and os.geteuid() == 0 and wants_default_isolation(container):
+        raise Rejected(
+            f"this node cannot isolate the task: {no_sandbox}; install bubblewrap, or apply the fix from `supervisor "
+            "doctor`, and restart the node; to run without a sandbox, start it with SWARMBUS_ALLOW_UNSANDBOXED=true"
+        )
+
+
 def choose_isolation(bundle: TaskBundle, no_sandbox: str) -> IsolationSettings | None:
     """Choose a task's user and sandbox, or return None to run the task exactly as its spec specifies.
 
@@ -81,12 +92,15 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str) -> IsolationSettings |
             "cannot run the task as an unprivileged user: this node has no setpriv; install util-linux there, or use "
             "--isolation none to run the task as root"
         )
-    if no_sandbox and find_named_private_directory(bundle):
-        return None
+    if no_sandbox and (private := _find_named_private_directory(bundle)):
+        raise Rejected(
+            f"the task's user cannot enter {private}, and this node has no sandbox that could show it the path: move "
+            "the files, install bubblewrap and restart the node, or set --user root"
+        )
     return IsolationSettings(sandboxed=not no_sandbox, uid=owner_of_data(bundle))
 
 
-def find_named_private_directory(bundle: TaskBundle) -> Path | None:
+def _find_named_private_directory(bundle: TaskBundle) -> Path | None:
     """Return a directory that keeps an unprivileged task without a sandbox from a path that its spec names."""
     uid = owner_of_data(bundle)
     access = TaskAccess(User(uid, uid))
@@ -100,7 +114,7 @@ def find_named_private_directory(bundle: TaskBundle) -> Path | None:
 
 
 def _is_planted(path: Path) -> bool:
-    """Return whether a task or any local user may have created a path, which would let them make a task root."""
+    """Return whether a task or any local user may have created a path, and could then keep a task from starting."""
     try:
         uid = path.lstat().st_uid
         return is_dynamic_user(uid) or (uid != 0 and bool(path.parent.stat().st_mode & stat.S_IWOTH))

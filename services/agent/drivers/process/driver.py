@@ -116,10 +116,11 @@ class ProcessDriver:
             standby=StandbyCopies(storage.apps),
             log=context.log,
             no_sandbox=no_sandbox,
+            allow_unsandboxed=context.allow_unsandboxed,
         )
         if reason := self._state.no_sandbox:
             hint = "run `supervisor doctor` on this host"
-            context.log.warning("native processes run without a sandbox", reason=reason, hint=hint)
+            context.log.warning("native processes have no sandbox", reason=reason, hint=hint)
         if self.name == ProcessDriver.name:  # The oci driver would remove an installation in progress.
             await asyncio.to_thread(storage.apps.clean_up)
             await asyncio.to_thread(storage.runtimes.clean_up)

@@ -34,7 +34,7 @@ class PreparedTaskRecord(Value, frozen=True, kw_only=True):
     has_tasks_group: bool = False
     """False if version 0.4.0 or earlier prepared the task. See ``state_access.py``."""
     private_directory: str = ""
-    """The directory for which the task runs as root, although it has the default isolation."""
+    """The directory for which version 0.5.0 started the task as root, although it has the default isolation."""
 
 
 def read_prepared_record(directory: Path) -> PreparedTaskRecord | None:

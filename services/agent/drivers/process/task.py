@@ -36,8 +36,8 @@ from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess
 from swarmbus.agent.drivers.isolation.process import (
     IsolationSettings,
     check_files_reachable,
+    check_sandbox_available,
     choose_isolation,
-    find_named_private_directory,
     wants_default_isolation,
 )
 from swarmbus.agent.drivers.isolation.sandbox import may_read_keys
@@ -81,7 +81,6 @@ from swarmbus.kit.model.workloads.build_tasks import is_root_build
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.runtime_images import is_runtime_image
 from swarmbus.kit.runtime.files import make_directory, write_atomic
-from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.threads import await_completion
 
@@ -106,6 +105,7 @@ class SharedDriverState(Struct, frozen=True, kw_only=True):
     log: Log
     no_sandbox: str = ""
     """Why this node can't create sandboxes, or empty if it can."""
+    allow_unsandboxed: bool = False
     prepare_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Lets one task start preparing per event loop iteration, so that the loop can serve other work."""
 
@@ -364,6 +364,8 @@ class ProcessController:
         return bundle.container.image
 
     def _validate_task(self, bundle: api.TaskBundle) -> None:
+        if not self._state.allow_unsandboxed:
+            check_sandbox_available(bundle.container, self._state.no_sandbox)
         process_spec.check_task_supported(bundle, self._state.no_sandbox)
 
     def _create_task_directory(self, bundle: api.TaskBundle, isolation: IsolationSettings | None) -> None:
@@ -512,7 +514,6 @@ class ProcessController:
             self._state.standby.provide_app_files(self._directory / "work", program.app, user, standby)
         if program.python:
             self._grant_access(self._state.storage.apps.cached_directory_path(program.python), bundle, isolation)
-        is_exempt = isolation is None and wants_default_isolation(bundle.container) and can_switch_users()
         files = self._write_secrets_and_configs(bundle, ports, isolation)
         prepared = PreparedTaskRecord(
             ports=ports,
@@ -525,7 +526,6 @@ class ProcessController:
             app_path=program.path,
             runtimes=runtimes,
             has_tasks_group=True,
-            private_directory=str(find_named_private_directory(bundle) or "") if is_exempt else "",
         )
         write_atomic(self._directory / "prepared.json", msgspec.json.encode(prepared))
 
