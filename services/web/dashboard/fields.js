@@ -3,6 +3,8 @@
 import { button, field, el } from "./dom.js";
 import { me } from "./api.js";
 
+const PROTOCOLS = ["tcp", "udp"].map((name) => [name, name.toUpperCase()]);
+
 export const text = (name, attributes = {}) =>
   el("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
 export const number = (name, attributes = {}) => text(name, { type: "number", min: 1, max: 65535, ...attributes });
@@ -106,17 +108,22 @@ export const volumes = (form) =>
     .filter(([, name]) => name.trim())
     .map(([, name, path]) => ({ name: name.trim(), path: path.trim() || "/data" }));
 
-export const portRow = () =>
-  el(
+// A row remembers its port, so that an edit keeps the port's name, mode, and options.
+export const portRow = (old) => {
+  const row = el(
     "div",
-    { "data-of": "port" },
-    number("", { "aria-label": "Published port", placeholder: "8080" }),
-    number("", { "aria-label": "Target port", placeholder: "80" }),
+    { "data-of": "port", class: "removable" },
+    number("", { "aria-label": "Published port", placeholder: "8080", value: old?.PublishedPort || "" }),
+    number("", { "aria-label": "Target port", placeholder: "80", value: old?.TargetPort ?? "" }),
+    el("select", { "aria-label": "Protocol" }, options(PROTOCOLS, old?.Protocol ?? "tcp")),
   );
+  row.old = old;
+  return row;
+};
 export const ports = (form) =>
   readRows(form, "port")
     .filter(([, outside, inside]) => outside || inside)
-    .map(([, published, inside]) => ({ published, inside }));
+    .map(([row, published, inside]) => ({ published, inside, protocol: row.lastChild.value, old: row.old }));
 
 export const targetRow = ({ name = "", value = "" } = {}) =>
   el(

@@ -120,6 +120,7 @@ function formSections(existing, spec, state, { networks, nodes }) {
     .slice(0, 3)
     .join(" or ");
   const life = !existing ? "always" : schedule ? "often" : spec.Mode.ReplicatedJob ? "once" : "always";
+  const oldPorts = spec?.EndpointSpec?.Ports ?? [];
   const currentPorts = existing?.ports.length
     ? existing.ports.map(([published, target]) => `${published || ""}:${target}`).join(", ")
     : "";
@@ -211,10 +212,10 @@ function formSections(existing, spec, state, { networks, nodes }) {
           "div",
           { class: "two" },
           field("Certificate", el("select", { name: "certificate" }, options(certificateOptions, AUTO))),
-          field("Target port", number("inside", { placeholder: "80" })),
+          field("Target port", number("inside", { placeholder: "80", value: oldPorts[0]?.TargetPort ?? "" })),
         ),
       ),
-      showWhen("reach", "port", pairs("Ports (published and target)", "Add a port", portRow, [])),
+      showWhen("reach", "port", pairs("Ports (published and target)", "Add a port", portRow, oldPorts)),
       !existing &&
         networks.length > 0 &&
         field(

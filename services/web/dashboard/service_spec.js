@@ -21,31 +21,53 @@ export function cronOf({ often, time, day, cron }) {
 
 // -- Docker service spec. Values are applied over the existing spec, so fields that the form lacks are preserved.
 
-const port = (target, published) => ({
-  Protocol: "tcp",
+const port = ({ inside, published, protocol, old }) => ({
   PublishMode: "ingress",
-  TargetPort: Number(target) || DEFAULT_TARGET_PORT,
-  ...(Number(published) ? { PublishedPort: Number(published) } : {}),
+  ...old,
+  Protocol: protocol || old?.Protocol || "tcp",
+  TargetPort: Number(inside) || DEFAULT_TARGET_PORT,
+  PublishedPort: Number(published) || undefined,
 });
 
-function endpointSettings(form, labels) {
-  if (form.reach === "kept") return {};
-  const others = Object.entries(labels).filter(([name]) => !name.startsWith(LABEL));
-  if (form.reach === "inside") return { ports: [], labels: Object.fromEntries(others) };
-  if (form.reach === "port")
-    return {
-      ports: form.ports.map((entry) => port(entry.inside, entry.published)),
-      labels: Object.fromEntries(others),
-    };
+// A port's labels follow it to a new target. Those of a removed port are removed with it.
+function movePortLabels(labels, rows) {
+  const ports = rows.map(port),
+    names = ports.flatMap(({ TargetPort, Name }) => [TargetPort, Name]).filter(Boolean);
+  const moved = rows.flatMap(({ old }, at) => {
+    const prefix = `${LABEL}${old?.TargetPort}.`;
+    return Object.entries(labels)
+      .filter(([name]) => name.startsWith(prefix))
+      .map(([name, value]) => [`${LABEL}${ports[at].TargetPort}.${name.slice(prefix.length)}`, value]);
+  });
+  const kept = Object.entries(labels).filter(
+    ([name]) => !name.startsWith(LABEL) || names.some((each) => name.startsWith(`${LABEL}${each}.`)),
+  );
+  return { ports, labels: Object.fromEntries([...kept, ...moved]) };
+}
+
+// The domain takes over a web port, or else a port with its target. The other ports stay.
+function siteSettings(form, labels, oldPorts) {
   const inside = Number(form.inside) || DEFAULT_TARGET_PORT,
+    published = form.certificate === NONE ? 80 : 443,
     prefix = `${LABEL}${inside}.`;
-  const tls = { [AUTO]: [[`${prefix}tls`, AUTO]], [NONE]: [] }[form.certificate] ?? [
-    [`${prefix}tls-secret`, form.certificate],
-  ];
-  return {
-    ports: [port(inside, form.certificate === NONE ? 80 : 443)],
-    labels: Object.fromEntries([...others, [`${prefix}host`, form.host], ...tls]),
-  };
+  const routed = oldPorts.filter(({ Protocol, PublishMode }) => Protocol === "tcp" && PublishMode === "ingress");
+  const site =
+    routed.find((old) => old.PublishedPort === published) ?? routed.find((old) => old.TargetPort === inside);
+  const rows = oldPorts.map((old) =>
+    old === site ? { inside, published, old } : { inside: old.TargetPort, published: old.PublishedPort, old },
+  );
+  const result = movePortLabels(labels, site ? rows : [...rows, { inside, published }]);
+  for (const option of ["tls", "tls-secret"]) delete result.labels[prefix + option];
+  result.labels[`${prefix}host`] = form.host;
+  if (form.certificate === AUTO) result.labels[`${prefix}tls`] = AUTO;
+  else if (form.certificate !== NONE) result.labels[`${prefix}tls-secret`] = form.certificate;
+  return result;
+}
+
+function endpointSettings(form, labels, oldPorts) {
+  if (form.reach === "kept") return {};
+  if (form.reach === "site") return siteSettings(form, labels, oldPorts);
+  return movePortLabels(labels, form.reach === "port" ? form.ports : []);
 }
 
 // Existing references keep their order and targets. A service can have several references to one object.
@@ -154,7 +176,7 @@ export function specOf(form, old, { secrets, configs }) {
     template.Runtime = isNative ? "process" : "container";
     if (form.network) template.Networks = [{ Target: form.network }];
   }
-  const { ports, labels } = endpointSettings(form, spec.Labels ?? {});
+  const { ports, labels } = endpointSettings(form, spec.Labels ?? {}, spec.EndpointSpec?.Ports ?? []);
   Object.assign(container, commandFields(form, container, isNative), {
     Image: isNative ? "" : form.image,
     Env: form.env,

@@ -14,7 +14,10 @@ function published(form) {
   if (form.reach === "port")
     return [
       "    ports:",
-      ...form.ports.map((entry) => `      - "${entry.published || 0}:${entry.inside || DEFAULT_TARGET_PORT}"`),
+      ...form.ports.map(
+        ({ published, inside, protocol }) =>
+          `      - "${published || 0}:${inside || DEFAULT_TARGET_PORT}${protocol === "udp" ? "/udp" : ""}"`,
+      ),
     ];
   if (form.reach !== "site") return [];
   const tls = { [AUTO]: ", tls: auto", [NONE]: "" }[form.certificate] ?? `, tls-secret: ${quoted(form.certificate)}`;
