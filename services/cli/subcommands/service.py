@@ -88,6 +88,7 @@ def _add_update_arguments(parser: CommandParser) -> None:
 
     _add_service_argument(parser)
     add_service_update_flags(parser)
+    _add_drop_settings_flag(parser)
 
 
 async def _update_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -108,15 +109,19 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
         if apply_update_flags(before.spec, flags, known) != before.spec:
             raise UsageError("--rollback restores the previous spec and cannot be combined with other changes")
         context.output.print_warnings(find_flags_ignored_by_rollback(flags))
-        service = await _start_rollback(context, before)
+        service = await _start_rollback(context, before, drop_settings=flags.drop_settings)
     else:
         wanted = apply_update_flags(before.spec, flags, known)
         context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
         with_its_image = await build_image_updater(context, before.spec, wanted, flags)
         notices = await list_spec_notices(context.client, wanted, before.spec)
         context.output.print_warnings(await list_volume_warnings(context, wanted, before.spec))
+        # If the ports stay the same, only a flag that names the label of a protection can remove it.
+        is_named = bool(flags.label_rm or flags.label_add) and wanted.endpoint == before.spec.endpoint
         service = await services.update(
-            flags.service, lambda spec: with_its_image(apply_update_flags(spec, flags, known))
+            flags.service,
+            lambda spec: with_its_image(apply_update_flags(spec, flags, known)),
+            drop_settings=flags.drop_settings or is_named,
         )
     code = await waiting.report_change_and_wait(
         context, service, wait_options, rollback=flags.rollback, notices=notices
@@ -133,6 +138,10 @@ def add_restore_volumes_flag(parser: CommandParser) -> None:
     )
 
 
+def _add_drop_settings_flag(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--drop-settings", help="allow removing a port's protections, such as basic-auth or TLS")
+
+
 def _add_wait_arguments(parser: CommandParser) -> None:
     _add_service_argument(parser)
     add_convergence_wait_flags(parser)
@@ -140,16 +149,24 @@ def _add_wait_arguments(parser: CommandParser) -> None:
 
 def _add_rollback_arguments(parser: CommandParser) -> None:
     add_restore_volumes_flag(parser)
+    _add_drop_settings_flag(parser)
     _add_wait_arguments(parser)
 
 
-async def _start_rollback(context: Context, before: Service, *, restore_volumes: bool = False) -> Service:
+async def _start_rollback(
+    context: Context, before: Service, *, restore_volumes: bool = False, drop_settings: bool = False
+) -> Service:
     """Roll a service back, and warn if that changes its data, or keeps it instead."""
+    from swarmbus.kit.model.networking.port_protections import describe_kept_protections  # noqa: PLC0415 - slow to import
     from swarmbus.kit.model.rollback_data import describe_rollback_data  # noqa: PLC0415 - slow to import
     from swarmbus.operations.current_data import fetch_current_data  # noqa: PLC0415
 
     current, _ = await fetch_current_data(context, before, before.spec)
-    service = await context.client.services.rollback(before.id, restore_volumes=restore_volumes)
+    service = await context.client.services.rollback(
+        before.id, restore_volumes=restore_volumes, drop_settings=drop_settings
+    )
+    if not drop_settings and (kept := describe_kept_protections(before.previous_spec or before.spec, before.spec)):
+        context.output.print_to_stderr(kept)
     remedy = "change its mounts with `swarmctl service update`"
     if warning := describe_rollback_data(current, before.previous_spec or service.spec, service.spec, remedy):
         context.output.print_to_stderr(f"warning: {warning}")
@@ -161,7 +178,9 @@ async def _roll_back_service(context: Context, flags: argparse.Namespace) -> Com
 
     wait_options = waiting.WaitOptions(flags)
     before = await context.client.services.get(flags.service)
-    service = await _start_rollback(context, before, restore_volumes=flags.restore_volumes)
+    service = await _start_rollback(
+        context, before, restore_volumes=flags.restore_volumes, drop_settings=flags.drop_settings
+    )
     return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
 
 

@@ -37,6 +37,7 @@ from swarmbus.dispatcher.core.permissions.reserved_hostnames import ReservedHost
 from swarmbus.dispatcher.core.permissions.sign_ins import SignInCleanupLoop
 from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
+from swarmbus.dispatcher.core.routing.uncovered_ports import UncoveredPortLoop
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.dispatcher.core.tasks.started_versions import StartedVersionLoop
@@ -72,6 +73,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         IngressNetworkLoop(),  # This loop doesn't depend on the other loops.
         StackExpiryLoop(),  # Runs early, so that later loops skip expired stacks.
         OneOffCleanupLoop(),  # Runs early, so that later loops skip the services that it removes.
+        UncoveredPortLoop(),  # Runs before the allocator, which then releases the ports.
         OperatorVolumeLoop(),  # This loop doesn't depend on the other loops.
         ExposedVolumeLoop(),  # This loop doesn't depend on the other loops.
         ReservedHostnamesLoop(),  # This loop doesn't depend on the other loops.

@@ -14,7 +14,9 @@ from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.image_names import split_image
 
+_UNKNOWN_TO_0_5: Final = ("drops_protections",)
 _UNKNOWN_TO_0_4: Final = (
+    *_UNKNOWN_TO_0_5,
     "runtimes",
     "undoes",
     "commit",
@@ -49,7 +51,7 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
-        for unknown in (_UNKNOWN_TO_0_4, _UNKNOWN_TO_0_3):
+        for unknown in (_UNKNOWN_TO_0_5, _UNKNOWN_TO_0_4, _UNKNOWN_TO_0_3):
             try:
                 return await self._start(plan)
             except InvalidArgument as error:

@@ -211,6 +211,8 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
     """The features in ``spec_features.py`` that the update removes on purpose, other than port policies."""
     restores_volumes: bool = False
     """With ``rollback``, whether the service also returns to its earlier data. Older managers always do that."""
+    drops_protections: bool = False
+    """Whether ports may lose protections, such as ``basic-auth``. Otherwise, an update fails, and a rollback keeps them."""
 
 
 def build_spec_update(service: Service, spec: ServiceSpec) -> UpdateServiceRequest:

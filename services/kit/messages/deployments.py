@@ -42,6 +42,8 @@ class CheckDeploymentRequest(Value, frozen=True, kw_only=True):
     configs: tuple[PlannedConfig, ...] = ()
     services: tuple[PlannedService, ...] = ()
     """The services, in the order in which they are deployed."""
+    drops_protections: bool = False
+    """Whether ports may lose protections, such as ``basic-auth``."""
 
 
 class ExposedVolume(Value, frozen=True, kw_only=True):

@@ -137,3 +137,5 @@ class IngressConfig(Value, frozen=True, kw_only=True):
     In a route, the leader sets it only for a system task with exclusive hostnames, regardless of the spec. The spec has
     it so that managers of earlier releases, which would route to a TCP port, can't store the service.
     """
+    public: bool = False
+    """Whether the port is exempt from the access controls of the service's other ports with the same target."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from itertools import chain
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -342,12 +343,17 @@ def _with_previous_options(
 ) -> specs.PortConfig:
     """Return ``port`` with its previous ingress options, which Docker can't express.
 
-    A port keeps its options when its published port number changes. A port that is newly added for the same target port
-    doesn't inherit them.
+    A port keeps its options when one of its numbers changes, or when it takes another's position in a list of the same
+    length. A port that is added doesn't inherit them.
     """
     old_by_key = {_port_identity_key(each): each for each in before}
     left = [each for each in before if _port_identity_key(each) not in map(_port_identity_key, wanted)]
-    moved = (each for each in left if (each.protocol, each.target_port) == (port.protocol, port.target_port))
+    left = [each for each in left if each.protocol is port.protocol]
+    moved = chain(
+        (each for each in left if each.target_port == port.target_port),
+        (each for each in left if each.published_port == port.published_port),
+        (each for each in left if len(before) == len(wanted) and before.index(each) == wanted.index(port)),
+    )
     same = old_by_key.get(_port_identity_key(port)) or next(moved, port)
     return replace(port, ingress=same.ingress)
 

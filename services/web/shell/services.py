@@ -9,6 +9,7 @@ from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import AlreadyExists
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import build_spec_version_id
+from swarmbus.kit.model.networking.port_protections import describe_kept_protections, take_drop_label
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.legacy_text import with_pin_option
@@ -77,6 +78,7 @@ class ServiceHandlers:
         spec = await substitute_cluster_networks(
             self._context, request, parse_service_spec(body, None, registry_auth=get_registry_auth(request))
         )
+        spec, _ = take_drop_label(spec, spec)
         warnings = (*await self.get_compatibility_warnings(spec), *_list_scaling_warnings(None, spec, body))
         try:
             service = await self._context.client.services.create(spec)
@@ -104,13 +106,16 @@ class ServiceHandlers:
             nonlocal warnings
             if is_rollback:
                 await self._context.client.services.put_rollback(service.id, version)
+                kept = describe_kept_protections(service.previous_spec or service.spec, service.spec)
+                warnings = (kept,) if kept else ()
                 return
             auth = get_registry_auth(request) or _get_previous_registry_auth(request, service)
             spec = await substitute_cluster_networks(
                 self._context, request, parse_service_spec(body, service.spec, registry_auth=auth)
             )
+            spec, is_confirmed = take_drop_label(spec, service.spec)
             warnings = (*await self.get_compatibility_warnings(spec), *_list_scaling_warnings(service, spec, body))
-            updated = await self._context.client.services.put(service.id, version, spec)
+            updated = await self._context.client.services.put(service.id, version, spec, drop_settings=is_confirmed)
             warnings += _list_manual_step_warnings(updated)
 
         await self._served_specs.write(

@@ -131,7 +131,7 @@ def test_stack_file_can_adopt_access_control_and_remove_it_only_with_flag(server
     deploy_services(web=process(ports=["80"]))
     update("--label-add", f"{ALLOW}=10.0.0.0/8")
     deploy_services(web=process(ports=[{"target": 80, "x-ingress": {"allow": "10.0.0.0/8"}}]))
-    with pytest.raises(FailedPrecondition, match=r"removes or changes allow=10\.0\.0\.0/8"):
+    with pytest.raises(FailedPrecondition, match=r"would remove allow=10\.0\.0\.0/8"):
         deploy_services(web=process(ports=["80"]))
     assert "removes or changes allow=10.0.0.0/8" in deploy_services(web=process(ports=["80"]), drops=True)
 
@@ -302,3 +302,18 @@ def test_missing_tag_stops_deployment_before_any_change(server: ControlServer) -
     assert not any((server.state.services, server.state.secrets, server.state.networks))
     deploy(content, wait=False, resolve_image="never")
     deploy(content, wait=False)  # The service already has this image, so the nodes may have it.
+
+
+def test_service_update_removes_protection_only_if_flag_requests_it(server: ControlServer) -> None:
+    deploy_services(web=process(ports=["8080:80"]))
+    update("--publish-add", "published=8080,target=80,maintenance", "--label-add", f"{ALLOW}=10.0.0.0/8")
+    assert main(["service", "update", "--detach", "--publish-add", "8080:80", "shop_web"]) == 1
+    assert main(["service", "rollback", "--detach", "shop_web"]) == 1
+    update("--label-rm", ALLOW)
+    assert [format_access_options(x.ingress) for x in get_effective_ports(get_spec(server))] == [
+        {"maintenance": "true"}
+    ]
+    update("--publish-add", "8080:80", "--drop-settings")
+    update("--label-add", f"{ALLOW}=10.0.0.0/8")
+    assert main(["service", "rollback", "--detach", "--drop-settings", "shop_web"]) == 0
+    assert [format_access_options(x.ingress) for x in get_effective_ports(get_spec(server))] == [{}]

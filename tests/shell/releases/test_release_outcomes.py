@@ -20,6 +20,7 @@ from swarmbus.features.releases.workflows.rollout.observer import DeploymentObse
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.states import Availability, MountType
@@ -115,13 +116,14 @@ def test_rollback_of_rename_removes_only_service_that_has_its_port(run: Any) -> 
 
 
 @pytest.mark.parametrize("name", ["site", "renamed"])
-def test_outcome_reports_access_control_that_rollback_removed(run: Any, name: str) -> None:
+def test_automatic_rollback_keeps_access_control_of_failed_release(run: Any, name: str) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render(site=publish("v1")), check_path="none")
         await fail_release(blog, render(**{name: publish("v2", **ALLOW)}), name, prune=True)
-        (warning,) = (await blog.client.releases.get("blog", 2)).warnings
-        assert "the rollback removed or changed allow=10.9.0.0/16 on port" in warning
-        assert f"warning: {warning}" in blog._output
+        assert blog.images() == {"site": "v1"}
+        (port,) = get_effective_ports((await blog.client.services.get("blog_site")).spec)
+        assert port.ingress.allow == ("10.9.0.0/16",)
+        assert ("blog_site keeps allow=10.9.0.0/16 on port" in "".join(blog._output)) == (name == "site")
 
     run(test)
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import docker
 import pytest
-from docker.errors import NotFound
-from docker.types import Placement, ServiceMode
+from docker.errors import APIError, NotFound
+from docker.types import EndpointSpec, Placement, ServiceMode
 from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import UpdateStatus
@@ -134,3 +134,14 @@ def test_unlock_key_rotation_keeps_managers_locked(client: docker.DockerClient) 
     client.swarm.reload()
     assert client.api.update_swarm(client.swarm.version, rotate_manager_unlock_key=True)
     assert client.swarm.get_unlock_key() != first
+
+
+def test_service_update_removes_protection_only_if_label_names_it(client: docker.DockerClient) -> None:
+    labels = {"swarmbus.ingress.80.allow": "10.0.0.0/8"}
+    service = client.services.create("nginx", name="web", labels=labels, endpoint_spec=EndpointSpec(ports={8080: 80}))
+    for wanted in {"tier": "front"}, {"swarmbus.drop-settings": "tls"}:
+        with pytest.raises(APIError, match=r"would remove allow=10\.0\.0\.0/8 .* swarmbus\.drop-settings=allow"):
+            service.update(labels=wanted)
+    service.update(labels={"swarmbus.drop-settings": "allow"})
+    service.reload()
+    assert not service.attrs["Spec"]["Labels"]

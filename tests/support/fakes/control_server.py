@@ -33,13 +33,14 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs, sign_ins
 from swarmbus.kit.messages import exec as commands
-from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply, CheckDeploymentRequest
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import USER, Call, Empty
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, ServiceMetrics
 from swarmbus.kit.messages.quotas import CHECK_QUOTAS, CheckQuotasReply
 from swarmbus.kit.model.ids import ClusterId, ExecId, NodeId, ServiceId, TaskId, build_spec_version_id
+from swarmbus.kit.model.networking.port_protections import build_removal_error, list_removed_protections
 from swarmbus.kit.model.objects import (
     Cluster,
     Endpoint,
@@ -181,7 +182,7 @@ class ControlServer:
         self.register(table, METRICS, lambda context, request: MetricsReply(services=self.metrics))
         self.register(table, NODE_USAGE, lambda context, request: NodeUsageList())
         self.register(table, CHECK_QUOTAS, lambda context, request: CheckQuotasReply())
-        self.register(table, CHECK_DEPLOYMENT, lambda context, request: self.check_reply)
+        self.register(table, CHECK_DEPLOYMENT, self._check_deployment)
         self.register(table, control.COUNT_TASKS, lambda context, request: join_parts(list(count_tasks(self.state))))
         self.register(table, RESOLVE, self._resolve_image)
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())
@@ -416,6 +417,13 @@ class ControlServer:
             self.run(service_id)
         return control.ServiceReply(service=self.state.services[service_id])
 
+    def _check_deployment(self, context: Context, request: CheckDeploymentRequest) -> CheckDeploymentReply:
+        for each in () if request.drops_protections else request.services:
+            old = self.state.find_service_by_name(each.name)
+            if old and each.spec and (removed := list_removed_protections(old.spec, each.spec)):
+                raise build_removal_error(each.name, removed)
+        return self.check_reply
+
     def _update_service(self, context: Context, request: control.UpdateServiceRequest) -> control.ServiceReply:
         old = self._service(request.service_id)
         spec = old.previous_spec if request.rollback else request.spec
@@ -424,6 +432,8 @@ class ControlServer:
         problems = find_service_errors(spec)
         if problems:
             raise InvalidArgument.of(problems)
+        if not request.drops_protections and (removed := list_removed_protections(old.spec, spec)):
+            raise build_removal_error(old.name, removed)
         endpoint = Endpoint(spec=spec.endpoint, ports=spec.endpoint.ports)
         spec = with_network_ids(self.state, spec)
         new = replace(

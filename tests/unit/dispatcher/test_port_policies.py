@@ -266,7 +266,7 @@ def test_update_from_older_client_cannot_remove_access_control_from_port() -> No
     request = UpdateServiceRequest(service_id=ServiceId("shop_web"), version=state.version, spec=build_spec())
     with pytest.raises(FailedPrecondition, match="upgrade the client"):
         update_service(state, request, 1.0)
-    assert update_service(state, replace(request, knows_port_policies=True), 1.0).ops
+    assert update_service(state, replace(request, knows_port_policies=True, drops_protections=True), 1.0).ops
 
 
 def test_viewer_sees_header_names_but_no_values() -> None:

@@ -38,7 +38,7 @@ from tests.support.simulated.canary_releases import CanarySwarm
 
 PER_VERSION = {"h2c": "true", "proxy-to": "v1", "request-header": "A: b", "strip-prefix": "true", "transparent": "true"}
 MODES = "http sni tls tls-secret"
-ACCESS = "address allow basic-auth forward-auth forward-auth-header maintenance proxy-from trusted-proxy upgrade"
+ACCESS = "public address allow basic-auth forward-auth forward-auth-header maintenance proxy-from trusted-proxy upgrade"
 ROUTING = """balance canary-header drain host local-first no-wake node path plane redirect-from slot slow-start
     weight-label"""
 CLIENT_SIDE = """access-log compress connections-max error-page hsts http-body-max http-head-max http-head-timeout
@@ -82,7 +82,8 @@ def update(
         endpoint=EndpointSpec(ports=(PortConfig(target_port=target, published_port=8080, ingress=ingress),)),
         update=UpdateConfig(canary=canary, delay_s=3600, order=UpdateOrder.START_FIRST),
     )
-    swarm.write(*update_service(swarm.state, build_spec_update(swarm.service(), spec), swarm.now).ops)
+    request = replace(build_spec_update(swarm.service(), spec), drops_protections=True)
+    swarm.write(*update_service(swarm.state, request, swarm.now).ops)
     swarm.settle()
     for number, task in enumerate(swarm.running()):
         ports = task.status.ports or (PortStatus(target_port=target, port=20000 + number),)

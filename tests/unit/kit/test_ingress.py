@@ -82,6 +82,7 @@ EDGE_EXAMPLES = {
     "no-wake": "/healthz",
     "canary-header": "X-Canary",
     "slot": "2",
+    "public": "",
 }
 
 

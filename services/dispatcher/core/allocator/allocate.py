@@ -19,6 +19,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.address_leases import IpAddressLeases
+from swarmbus.dispatcher.core.allocator.app_ports import has_closed_port, has_domains, with_generated_port_limited
 from swarmbus.dispatcher.core.allocator.ports import AllocatedPorts, PortAllocator
 from swarmbus.dispatcher.core.local_volumes.affinity import is_pinning_setting_changed
 from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import scale_for_hooks
@@ -48,6 +49,7 @@ from swarmbus.kit.model.objects import (
     NetworkAddresses,
     Node,
     Object,
+    Secret,
     Service,
     Task,
 )
@@ -68,7 +70,9 @@ VOLUME_MOVE_ASSIGNED_MESSAGE = "task assigned to the source node of a volume mov
 
 class Allocator:
     name = "allocate"
-    tables = frozenset({Table.CLUSTER, Table.SERVICE, Table.TASK, Table.NETWORK, Table.NODE, Table.LOCAL_VOLUME})
+    tables = frozenset(
+        {Table.CLUSTER, Table.SERVICE, Table.TASK, Table.NETWORK, Table.NODE, Table.LOCAL_VOLUME, Table.SECRET}
+    )
 
     def __init__(self, pinning: VolumePinningLoop) -> None:
         self._pinning = pinning
@@ -110,6 +114,8 @@ class Allocator:
                 if self._waiting_for_volumes and _may_unblock_volume_wait(old, new)
                 else ()
             )
+        if isinstance(obj, Secret):
+            return [each.id for each in view.services.values() if has_domains(each)]
         if not isinstance(obj, Service):
             self.leases.on_network_change(old, new)
             return ()
@@ -132,6 +138,7 @@ class Allocator:
             service = view.services.get(ServiceId(str(key)))
             if service is None:
                 continue
+            stored = service
             if not is_endpoint_allocated(service):
                 allocated = self._allocate_endpoint(view, service, allocated_ports)
                 if allocated is None:
@@ -139,6 +146,8 @@ class Allocator:
                     wakes[key] = now + RETRY_S
                     continue
                 service = allocated
+            service = with_generated_port_limited(view, service, now, was_closed=has_closed_port(stored))
+            if service is not stored:
                 steps.append(AtomicWriteStep(key=key, puts=(service,)))
             steps += self._advance_tasks_to_pending(view, service, now)
             if key in self._starved:

@@ -6,7 +6,7 @@ its own. No control loop runs, so the cost doesn't depend on the number of tasks
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from msgspec.structs import replace
@@ -37,8 +37,10 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
+from swarmbus.kit.model.networking.port_protections import build_removal_error, list_protections_lost_in_move
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object
 from swarmbus.kit.state.state import StoreState
@@ -59,6 +61,7 @@ def check_deployment(
     port_usage = measure_port_usage(state)
     exposure = VolumeExposure(state) if user is None else None
     trial = _Trial(state.copy_without_tasks(), now, raft, user)
+    before = [old.spec for each in request.services if (old := state.find_service_by_name(each.name))]
     for network in request.networks:
         yield
         with name_rejected_object("network", name := network.annotations.name):
@@ -73,12 +76,24 @@ def check_deployment(
     for planned in request.services:
         yield
         with name_rejected_object("service", planned.name):
-            trial.write_service(request.stack, planned)
+            trial.write_service(request.stack, planned, drops_protections=request.drops_protections)
+    if not request.drops_protections:
+        yield from _check_moved_ports(request, before)
     check_port_usage(f"deploy stack {request.stack}", request.stack, user, port_usage, measure_port_usage(trial.state))
     names = (each.name for each in request.services)
     return CheckDeploymentReply(
         exposed_volumes=None if exposure is None else tuple(exposure.find_gained(trial.state, names))
     )
+
+
+def _check_moved_ports(request: CheckDeploymentRequest, before: Iterable[ServiceSpec]) -> Slices[None]:
+    """Reject a port that loses a protection by moving to another service, which no single write shows."""
+    for old in (each for each in before if each.annotations.labels.get(STACK_LABEL, "") == request.stack):
+        yield
+        takers = (each.spec for each in request.services if each.spec and each.name != old.annotations.name)
+        for taker in takers:
+            if lost := list_protections_lost_in_move(old, taker):
+                raise build_removal_error(f"{old.annotations.name}, which moves to {taker.annotations.name}", lost)
 
 
 class _Trial:
@@ -110,7 +125,7 @@ class _Trial:
                 new = replace(old, id=name if planned.action == "rotate" else old.id, spec=planned.spec)
                 self._permissions.check_change(old, new)
 
-    def write_service(self, stack: str, planned: PlannedService) -> None:
+    def write_service(self, stack: str, planned: PlannedService, *, drops_protections: bool) -> None:
         state, old = self.state, self.state.find_service_by_name(planned.name)
         # Treat a service that belongs to another stack as missing, so that a deployment never changes it. The attempt
         # to create the service then fails, because the name is taken.
@@ -121,5 +136,6 @@ class _Trial:
         elif planned.spec is None:
             self.commit(partial(remove_service, state, RemoveServiceRequest(service_id=old.id)))
         else:
-            update = self._permissions.complete(build_spec_update(old, planned.spec))
+            update = replace(build_spec_update(old, planned.spec), drops_protections=drops_protections)
+            update = self._permissions.complete(update)
             self.commit(partial(update_service, state, update, self._now, self._raft), update)

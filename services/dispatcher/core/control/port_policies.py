@@ -11,6 +11,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
+from swarmbus.kit.model.networking.port_coverage import find_uncovered_ports
 from swarmbus.kit.model.networking.port_policies import (
     HTPASSWD_HINT,
     find_error_page_problem,
@@ -37,6 +38,13 @@ def find_missing_policy_objects(view: StoreView, spec: ServiceSpec) -> Iterator[
     for path, noun, name, found in _iter_policy_objects(view, spec):
         if found is None:
             yield Problem(path=path, reason=f"there is no such {noun}", value=name)
+
+
+def find_bypassing_ports(spec: ServiceSpec) -> Iterator[Problem]:
+    """Yield a problem for each port that can't have the access controls of its target. ``spec`` must be valid."""
+    for index, reason in find_uncovered_ports(spec):
+        hint = "remove or change this port, or give it the option public if anyone may use it"
+        yield Problem(path=f"endpoint.ports[{index}]", reason=reason, hint=hint)
 
 
 def find_invalid_policy_data(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:

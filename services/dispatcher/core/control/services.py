@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.control.networks import (
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.port_policies import (
     check_ports_reach_old_tasks,
+    find_bypassing_ports,
     find_invalid_policy_data,
     find_missing_policy_objects,
 )
@@ -49,6 +50,7 @@ from swarmbus.dispatcher.core.versions.specs import (
     preserve_rollback_target,
     roll_back_service,
     with_current_data,
+    with_current_protections,
     with_rollback_target,
 )
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
@@ -64,6 +66,12 @@ from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
+from swarmbus.kit.model.networking.port_protections import (
+    DROP_FLAG,
+    build_removal_error,
+    describe_kept_protections,
+    list_removed_protections,
+)
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.retained_objects import build_retained_error, check_label_change, is_retained
@@ -144,6 +152,8 @@ def update_service(
         _check_client_knows_features(service, request.spec, request)
         fresh = _apply_new_spec(view, service, request.spec, now, raft)
         _check_retained_label(service.spec, fresh.spec)
+        if not request.drops_protections and (removed := list_removed_protections(service.spec, fresh.spec)):
+            raise build_removal_error(service.name, removed)
         check_ports_reach_old_tasks(view, service, fresh)
     check_one_writer(view, fresh)
     fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
@@ -372,11 +382,27 @@ def _roll_back_service(view: StoreView, service: Service, request: UpdateService
             f"cannot roll back service {name!r}, because it would {describe_data_change(service.spec, service.previous_spec)}"
             f" and lack the data that it has written since: to confirm, run `swarmctl service rollback {RESTORE_FLAG} {name}`"
         )
-    restored = roll_back_service(kept, keep_previous=not request.abort, now=now)
+    restored = roll_back_service(
+        kept if request.drops_protections else _keep_protections(view, kept, is_abort=request.abort),
+        keep_previous=not request.abort,
+        now=now,
+        drops_protections=request.drops_protections,
+    )
     if is_job(service.spec):
         return replace(restored, update_status=None, job_status=_job_status_after_update(service, restored.spec, now))
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message="manually requested rollback")
     return replace(restored, update_status=status)
+
+
+def _keep_protections(view: StoreView, service: Service, *, is_abort: bool) -> Service:
+    """Return the service with a protected rollback target. Raises FailedPrecondition if nothing is left to roll back."""
+    kept, wanted = with_current_protections(view, service), service.previous_spec
+    if wanted is not None and wanted != kept.previous_spec == service.spec and not is_abort:
+        raise FailedPrecondition(
+            f"a rollback would change nothing, because {describe_kept_protections(wanted, service.spec)}: "
+            f"to roll that back too, run `swarmctl service rollback {DROP_FLAG} {service.name}`"
+        )
+    return kept
 
 
 def _validate_spec(
@@ -397,6 +423,7 @@ def _validate_spec(
             *_validate_no_dependency_cycle(view, spec),
             *_find_invalid_certificates(view, spec, existing),
             *find_invalid_policy_data(view, spec, before),
+            *(() if errors else find_bypassing_ports(spec)),
             *acme_setup_problems(view, spec, existing),
             *too_many_orders(view, spec, existing),
             *manager_port_conflicts(spec, before, raft),

@@ -69,7 +69,12 @@ from swarmbus.dispatcher.core.versions.secret_rotation import (
     rotation_rollback_writes,
     undo_rotation,
 )
-from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, roll_back_service, with_current_data
+from swarmbus.dispatcher.core.versions.specs import (
+    list_unstored_templates,
+    roll_back_service,
+    with_current_data,
+    with_current_protections,
+)
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task, UpdateStatus
@@ -451,9 +456,8 @@ def build_rollback_writes(view: PlannerView, service: Service, cause: UpdateReas
         restored = undo_rotation(view, service, before, reason, now)
     else:
         status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), cause)
-        restored = replace(
-            roll_back_service(with_current_data(view, service), keep_previous=False, now=now), update_status=status
-        )
+        kept = with_current_protections(view, with_current_data(view, service))
+        restored = replace(roll_back_service(kept, keep_previous=False, now=now), update_status=status)
     return restored, *list_unstored_templates(view, restored), *rotation_rollback_writes(view, service, now)
 
 

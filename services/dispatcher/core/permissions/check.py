@@ -44,6 +44,7 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.secrets_configs import UpdateSecretRequest
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
+from swarmbus.kit.model.networking.port_protections import keep_protections
 from swarmbus.kit.model.objects import (
     Config,
     LocalVolume,
@@ -501,7 +502,8 @@ def _is_plain_network(spec: NetworkSpec) -> bool:
 
 def _is_abort(old: Service, new: Service) -> bool:
     """Return whether a change returns a service to its stable version during an update."""
-    is_restored = new.spec == old.previous_spec and new.spec_version == old.previous_spec_version
+    target = old.previous_spec and keep_protections(old.previous_spec, old.spec)
+    is_restored = new.spec == target and (new.spec_version == old.previous_spec_version or target != old.previous_spec)
     return is_restored and can_abort_update(old) and new.update_status is not None and not can_abort_update(new)
 
 

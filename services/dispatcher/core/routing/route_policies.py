@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.networking.port_coverage import cover_port, list_written_ports
 from swarmbus.kit.model.networking.port_policies import (
     PAYLOAD_BYTES_MAX,
     find_login_port,
@@ -60,7 +61,17 @@ def find_version_port(source: ServiceSpec | SpecVersion, service: Service, port:
 
 
 def get_served_port(service: Service, port: PortConfig) -> PortConfig:
-    """Return one of a service's allocated ports, with its labels applied.
+    """Return one of a service's allocated ports, with its labels and the access controls of its target."""
+    served = _apply_labels(service, port)
+    allocated = () if service.endpoint is None else service.endpoint.ports
+    if len(allocated) < 2 and len(service.spec.endpoint.ports) < 2:
+        return served
+    siblings = (_apply_labels(service, each) for each in allocated if each.target_port == port.target_port)
+    return cover_port(served, (*siblings, *list_written_ports(service.spec)))
+
+
+def _apply_labels(service: Service, port: PortConfig) -> PortConfig:
+    """Return an allocated port with its labels applied.
 
     After an update, the allocated ports are briefly those of the previous spec, which the new labels may not match.
     Such a port keeps the access controls of its previous labels until the allocator replaces it.
@@ -90,7 +101,8 @@ def may_change_access(old: Service | None, new: Service) -> bool:
         new.endpoint,
     ):
         return False
-    return any(is_restricted(effective_port(port, labels).ingress) for port in new.spec.endpoint.ports)
+    ports = (*new.spec.endpoint.ports, *(() if new.endpoint is None else new.endpoint.ports))
+    return any(is_restricted(effective_port(port, labels).ingress) for port in ports)
 
 
 def with_policy_data(view: StoreView, route: Route) -> Route:
@@ -158,4 +170,6 @@ def find_login_route_key(view: StoreView, forward_auth: str) -> str:
         return ""
     if (port := find_login_port(login, target)) is None:
         return ""
-    return Route(service_id=login.id, published_port=port.published_port, ingress=port.ingress).key
+    return Route(
+        service_id=login.id, published_port=port.published_port, ingress=get_served_port(login, port).ingress
+    ).key

@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.permissions.protection import has_restricted_volumes
 from swarmbus.dispatcher.core.versions.replica_counts import carry_replica_count
 from swarmbus.kit.model.ids import ServiceId, build_spec_version_id
-from swarmbus.kit.model.networking.ingress import LABELS, effective_port
+from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.networking.port_protections import keep_protections
 from swarmbus.kit.model.objects import Service, SpecVersion
 from swarmbus.kit.model.rollback_data import find_current_data, keep_current_data, list_gained_mounts
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.canary import can_abort_update
@@ -93,8 +94,21 @@ def with_current_data(view: StoreView, service: Service) -> Service:
     return with_rollback_target(view, service, keep_current_data(service.previous_spec, current, is_fixed))
 
 
-def roll_back_service(service: Service, *, keep_previous: bool, now: float = 0.0) -> Service:
-    """Return the service with its previous spec.
+def with_current_protections(view: StoreView, service: Service) -> Service:
+    """Return the service with a rollback target that keeps the protections of its ports."""
+    assert service.previous_spec is not None
+    target = keep_protections(service.previous_spec, service.spec)
+    if needs_new_version(service.previous_spec, target):
+        return with_rollback_target(view, service, target)
+    return replace(service, previous_spec=target)
+
+
+def roll_back_service(
+    service: Service, *, keep_previous: bool, now: float = 0.0, drops_protections: bool = False
+) -> Service:
+    """Return the service with its previous spec, and with the current protections of its ports.
+
+    If the service has stored templates, call ``with_current_protections`` first, which chooses the version number.
 
     With ``keep_previous``, as in a manual rollback, the two specs are swapped. Otherwise, the failed or aborted spec is
     dropped. A canary version is always dropped, because a second rollback would release it without a promotion. An
@@ -104,7 +118,7 @@ def roll_back_service(service: Service, *, keep_previous: bool, now: float = 0.0
     keep_previous = keep_previous and get_canary_status(service) is None
     restored = replace(
         service,
-        spec=service.previous_spec,
+        spec=service.previous_spec if drops_protections else keep_protections(service.previous_spec, service.spec),
         spec_version=service.previous_spec_version,
         previous_spec=service.spec if keep_previous else None,
         previous_spec_version=service.spec_version if keep_previous else 0,
@@ -117,19 +131,15 @@ def get_rollback_target(service: Service, spec: ServiceSpec) -> tuple[ServiceSpe
 
     That is usually the service's current spec. But an update that only scales the service, or changes nothing, keeps an
     earlier version as the target, so that a bad release can still be rolled back. A version that failed its check
-    doesn't become the target either, unless it changed a port, which may have gained an access control.
+    doesn't become the target either.
     """
     previous = service.previous_spec
     is_rejected = is_paused_by_check(service) and can_abort_update(service)
-    if previous is not None and is_rejected and _list_ports(service.spec) == _list_ports(previous):
+    if previous is not None and is_rejected:
         return previous, service.previous_spec_version
     if previous is None or not is_same_except_size(service.spec, spec) or is_same_except_size(previous, spec):
         return service.spec, service.spec_version
     return _resize_rollback_target(previous, service.spec, spec), service.previous_spec_version
-
-
-def _list_ports(spec: ServiceSpec) -> list[PortConfig]:
-    return [effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports]
 
 
 def _resize_rollback_target(previous: ServiceSpec, old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:

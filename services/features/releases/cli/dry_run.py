@@ -245,6 +245,7 @@ class DryRun:
         if not spec.update.canary and not had_canary:
             self._promote_canary(service_id)  # A deployment that removes the steps skips the canary of its rotation.
         request = control.build_spec_update(self._swarm.state.services[service_id], spec)
+        request = replace(request, drops_protections=True)  # The plan's admission has checked that.
         self._commit_and_settle(update_service(self._swarm.state, request, self._swarm.now))
 
     def _promote_canary(self, service_id: ServiceId) -> None:

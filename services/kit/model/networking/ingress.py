@@ -85,6 +85,7 @@ _SINGLE: Mapping[str, tuple[str, Read]] = {
     "tls-secret": ("tls_secret", _parse_text_option),
     "tls": ("tls_auto", _parse_tls_auto),
     "slot": ("slot", parse_int),
+    "public": ("public", _parse_flag_option),
     "plane": ("plane", lambda text, path: parse_enum(DataPlane, text, path)),
 }
 """The port options that take one value, each with the field that stores it and its parser."""
@@ -184,6 +185,20 @@ def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]
     return replace(base, **fields)
 
 
+def format_ingress_options(ingress: IngressConfig) -> list[str]:
+    """Return the options that differ from their defaults, for display. Durations and sizes have no unit."""
+    found = [] if ingress.http is None else ["http"]
+    sections = (ingress, _SINGLE, _LISTS), (ingress.http or HttpConfig(), _HTTP_SINGLE, _HTTP_LISTS)
+    for config, single, lists in sections:
+        default = type(config)()
+        for name, (field, _) in single.items():
+            if (value := getattr(config, field)) != getattr(default, field):
+                text = f"{value:g}" if isinstance(value, float) else "false" if value is False else value
+                found.append("tls=auto" if name == "tls" else name if value is True else f"{name}={text}")
+        found += (f"{name}={each}" for name, field in lists.items() for each in getattr(config, field))
+    return found + [f"balance={COOKIE}"] * bool(ingress.http and ingress.http.sticky_cookie)
+
+
 def get_tls_secret_names(spec: ServiceSpec) -> set[str]:
     """Return the lowercase names of the secrets that gateways use for a service's ports."""
     ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
@@ -217,6 +232,8 @@ def apply_labels_to_port(port: PortConfig, labels: Mapping[str, str]) -> PortCon
                     label,
                     f"use {to_stored_label_key(label)}",
                 )
+            if option == "public":  # The same applies to this option, and a label can't select one port of a target.
+                reject_value("annotations.labels", "cannot set the option 'public'", label, "set it on the port itself")
             options.append((option, labels[label]))
     if options:
         try:

@@ -41,9 +41,7 @@ def with_domains(spec: ServiceSpec, domains: Sequence[str], *, maintenance: bool
 
 def without_domains(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with only the hosts and the maintenance mode that its stack file sets."""
-    labels = dict(spec.annotations.labels)
-    for target in labels.pop(MAINTENANCE_LABEL, "").split():
-        labels.pop(f"{LABELS}{target}.maintenance", None)
+    labels = dict(without_maintenance(spec).annotations.labels)
     if proxy := labels.pop(PROXY_LABEL, "").split():
         labels.pop(f"{LABELS}{proxy[0]}.http", None)
         if proxy[1:] and _TRUSTED_PROXIES in (env := list(spec.task.container.env)):
@@ -56,6 +54,14 @@ def without_domains(spec: ServiceSpec) -> ServiceSpec:
     if hosts := [each for each in _get_http(spec, port).hosts if each not in added]:
         return _with_hosts(spec, port, hosts)
     return _with_ports(spec, (each for each in spec.endpoint.ports if each is not port))
+
+
+def without_maintenance(spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec with only the maintenance mode that its stack file sets."""
+    labels = dict(spec.annotations.labels)
+    for target in labels.pop(MAINTENANCE_LABEL, "").split():
+        labels.pop(f"{LABELS}{target}.maintenance", None)
+    return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
 def find_https_port(spec: ServiceSpec) -> PortConfig | None:

@@ -31,6 +31,7 @@ FEATURES: Final[Mapping[str, tuple[str, Callable[[ServiceSpec], object]]]] = {
     "canary": ("its canary steps", lambda spec: spec.update.canary),
     "scaling-port-options": ("the options of its published ports", _has_scaling_port_options),
     "slot-ports": ("the slots of its published ports", _has_slot_ports),
+    "public-ports": ("its public ports", lambda spec: any(port.ingress.public for port in spec.endpoint.ports)),
     "privileged": ("its privileged mode", lambda spec: spec.task.container.privileged),
 }
 """Each feature's description, and the test for whether a spec uses it. The keys are sent to other releases."""

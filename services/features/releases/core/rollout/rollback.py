@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from msgspec import Struct
 
-from swarmbus.features.releases.core.port_changes import describe_lost_controls, list_port_conflicts
+from swarmbus.features.releases.core.port_changes import list_port_conflicts
 from swarmbus.features.releases.core.rollout.events import Action, Inspected, Note, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, is_broken
 from swarmbus.features.releases.core.steps import has_step_result
@@ -23,6 +23,7 @@ from swarmbus.features.releases.records import (
     is_same_deployment,
 )
 from swarmbus.kit.errors import DeadlineExceeded
+from swarmbus.kit.model.networking.port_protections import describe_kept_protections
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change, keep_current_data
 from swarmbus.kit.model.specs import ServiceSpec
@@ -222,9 +223,8 @@ def judge_rollback(
     ]
     if missing:
         out.append(Note(f"these services stay removed: {', '.join(missing)}"))
-    undone = (step.spec for step in plan.steps if step.spec is not None and step.name in status.undone)
-    lost = describe_lost_controls(undone, {name: each.spec for name, each in current.items()})
-    warnings = tuple(f"the rollback removed or changed {each}" for each in lost)
+    undone = [(get_previous_spec(plan, step), step.spec) for step in plan.steps if step.name in status.undone]
+    warnings = tuple(filter(None, (describe_kept_protections(old, spec) for old, spec in undone if old and spec)))
     if remaining or missing or not is_running:
         return ReleaseState.FAILED, warnings
     if plan.previous_variables is not None and plan.previous_variables.values:

@@ -55,8 +55,8 @@ async def admit_plan(
     """Return the plan in an order that exceeds no quota, or raise the error that would reject one of its writes.
 
     ``expiry`` is the write of the config that records when the stack expires, if the stack has a TTL. With
-    ``is_confirmed``, an operator's volume in an admin-only service is only a warning. The result lists its access.
-    ``chosen_domains`` are those that this user adds, as opposed to stored ones.
+    ``is_confirmed``, an operator's volume in an admin-only service is only a warning, and ports may lose protections.
+    The result lists its access. ``chosen_domains`` are those that this user adds, as opposed to stored ones.
     """
     plan = await with_access(client, plan, file)
     plan = await _fit_to_quotas(client, plan, file, creates_expiry=expiry is not None and expiry.action == "create")
@@ -74,7 +74,7 @@ async def admit_plan(
             "from the file, and ask an admin to run `swarmctl volume backup`"
         )
     await check_new_domains(client, plan, chosen_domains, is_admin=user.role is UserRole.ADMIN)
-    exposed = (await client.services.check_deployment(request)).exposed_volumes
+    exposed = (await client.services.check_deployment(replace(request, drops_protections=is_confirmed))).exposed_volumes
     checked = set() if exposed is None else {each.name for each in request.services}
     if user.role is UserRole.ADMIN and (unchecked := tuple(_list_unchecked_volumes(plan, checked))):
         operators = (each for each in await client.users.list() if each.role is UserRole.OPERATOR)

@@ -1,21 +1,18 @@
-"""Keeps a deployment from silently removing a port's access controls, a persistent path, or a target's base.
+"""Keeps a deployment from silently reverting a port's protection, or removing a persistent path or a target's base.
 
-Invariant: without an explicit option, a stack file can't remove a control, or revert a known manual change.
+Invariant: without an explicit option, a stack file can't revert a known manual change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from swarmbus.features.releases.core.port_changes import (
-    find_controls_lost_in_move,
-    find_dropped_controls,
-    get_controls_by_route,
-)
 from swarmbus.features.releases.workflows.planning.drift import fetch_deployed_spec
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.planning.recovered_settings import list_lost_settings
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.networking.port_coverage import list_written_ports
+from swarmbus.kit.model.networking.port_protections import format_protections, list_changed_protections
 from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
@@ -42,8 +39,6 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
     if lost := await list_lost_settings(context, steps):
         await confirm("; it ".join(lost), needs_option=True, remedy="change that in the stack file, add suitable nodes")
     for step in steps:
-        for control, wanted in find_controls_lost_in_move(step.old, (each.spec for each in steps if each.spec)):
-            await confirm(f"removes or changes {control}", needs_option=not wanted)
         if step.old and step.spec:
             if paths := list_dropped_paths(list_persistent_paths(step.old), list_persistent_paths(step.spec)):
                 change = f"keeps {step.name} from seeing its data in {', '.join(paths)}, which stays on its volume"
@@ -54,17 +49,15 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
                 await confirm(
                     f"{change}, to which its target of {format_target_value(target)} refers", needs_option=True
                 )
-        if not (step.old and step.spec and (dropped := sorted(set(find_dropped_controls(step.old, step.spec))))):
-            continue
-        # A generated stack file has copies of manual controls, but omits them when the driver changes.
-        deployed = await fetch_deployed_spec(context, step) if step.old.task.driver == step.spec.task.driver else None
-        in_file = {} if deployed is None else get_controls_by_route(deployed)
-        for route, name, value, wanted in dropped:
-            last = in_file.get(route, {}).get(name)
-            change = f"removes or changes {name}={value} on port {route.target} of {step.name}"
-            is_manual = last != value and wanted in {"", last}
+        changes = list_changed_protections(step.old, step.spec) if step.old and step.spec else []
+        deployed = await fetch_deployed_spec(context, step) if any(each.new_value for each in changes) else None
+        in_file = {
+            x for port in (list_written_ports(deployed) if deployed else ()) for x in format_protections(port).items()
+        }
+        for each in changes:  # The leader rejects a removal.
+            is_manual = (each.option, each.new_value) in in_file and (each.option, each.value) not in in_file
             cause = ", which may have been set outside the stack file" if is_manual else ""
-            await confirm(change, needs_option=is_manual or not wanted, cause=cause)
+            await confirm(f"removes or changes {each.describe()} of {step.name}", needs_option=is_manual, cause=cause)
     return warnings
 
 

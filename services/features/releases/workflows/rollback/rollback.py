@@ -12,7 +12,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from swarmbus.features.releases import records
-from swarmbus.features.releases.core.port_changes import find_dropped_controls, list_port_conflicts
+from swarmbus.features.releases.core.port_changes import list_port_conflicts
 from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.features.releases.core.steps import resolve_secret_and_config_ids
@@ -39,7 +39,7 @@ from swarmbus.features.releases.workflows.stack.versions import (
 )
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.networking.port_protections import describe_kept_protections, keep_protections
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.admin_only import AdminOnly
@@ -326,15 +326,13 @@ def _find_untrusted(
 def _keep_current_settings(
     deployment: Deployment, spec: ServiceSpec, current: ServiceSpec, deployed: ServiceSpec | None
 ) -> ServiceSpec:
-    """Return a restored spec with the size that a user chose, and with the ports whose access controls it lacks."""
+    """Return a restored spec with the size that a user chose, and with the current protections of its ports."""
     name, note = spec.annotations.name, deployment.context.output.print_to_stderr
     if is_app_process(spec) or deployed is None or not is_same_size(deployed, current):
         spec = with_size_of(spec, current)
-    if not deployment.options.drops_settings and any(find_dropped_controls(current, spec)):
-        note(f"warning: {name} keeps its current ports and access controls; --drop-settings restores them too")
-        labels = {key: value for key, value in spec.annotations.labels.items() if not key.startswith(LABELS)}
-        labels |= {key: value for key, value in current.annotations.labels.items() if key.startswith(LABELS)}
-        spec = replace(spec, endpoint=current.endpoint, annotations=replace(spec.annotations, labels=labels))
+    if not deployment.options.drops_settings and (kept := describe_kept_protections(spec, current)):
+        note(f"{kept}; --drop-settings rolls that back too")
+        spec = keep_protections(spec, current)
     if not is_app_process(spec) and may_have_converted_data(spec, current):
         note(f"warning: {name} returns to an earlier image, but its data is not restored")
     return spec

@@ -23,7 +23,9 @@ from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
 from swarmbus.operations.context import Context
 
 
-async def apply_service_step(context: Context, step: ReleaseStep, current: Service | None) -> Service | None:
+async def apply_service_step(
+    context: Context, step: ReleaseStep, current: Service | None, *, drops_protections: bool = False
+) -> Service | None:
     """Apply a step to the service that has its name. Raises Conflict if the service changed after planning."""
     services = context.client.services
     if step.spec is None:
@@ -53,7 +55,7 @@ async def apply_service_step(context: Context, step: ReleaseStep, current: Servi
     # An operator can't read the login, so a step that changes nothing else doesn't show whether it was applied.
     if step.spec != step.old and (current.spec == step.spec or current.spec == without_login(step.spec) != step.old):
         return current
-    return await replace_spec(context, current, step.old, step.spec)
+    return await replace_spec(context, current, step.old, step.spec, drops_protections=drops_protections)
 
 
 async def skip_canary(client: Client, service: Service) -> Service:
@@ -61,7 +63,9 @@ async def skip_canary(client: Client, service: Service) -> Service:
     return service if get_canary_status(service) is None else await client.services.promote(service.id, full=True)
 
 
-async def replace_spec(context: Context, service: Service, old: ServiceSpec, new: ServiceSpec) -> Service:
+async def replace_spec(
+    context: Context, service: Service, old: ServiceSpec, new: ServiceSpec, *, drops_protections: bool = False
+) -> Service:
     """Give a service a new spec. Raises Conflict unless it has the old or the new one, apart from its credentials."""
 
     def replace_if_unchanged(current: ServiceSpec) -> ServiceSpec:
@@ -70,7 +74,7 @@ async def replace_spec(context: Context, service: Service, old: ServiceSpec, new
             raise concurrent_change_error(service.name)
         return new  # The leader selects the current version of each secret.
 
-    return await context.client.services.update(service.id, replace_if_unchanged)
+    return await context.client.services.update(service.id, replace_if_unchanged, drop_settings=drops_protections)
 
 
 def _was_rolled_back(service: Service) -> bool:

@@ -6,6 +6,7 @@ Invariant: a service that a newer release supersedes, or that another client has
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
+from functools import reduce
 
 from msgspec.structs import replace
 
@@ -21,11 +22,13 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.features.releases.workflows.rollout.steps import replace_spec, skip_canary
 from swarmbus.kit.errors import Conflict, SwarmError
+from swarmbus.kit.model.networking.port_protections import keep_protections
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.rollback_data import (
     describe_rollback_data,
     keep_current_data,
 )
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -60,7 +63,8 @@ async def undo_steps(
                 restored += [await skip_canary(context.client, each) if is_promoted else each for each in undone]
             elif step.spec is None and step.old is not None and has_stack:
                 note(f"creating {step.name} again")
-                restored.append(await context.client.services.create(step.old))
+                takers = (each.spec for each in plan.steps if each.spec and is_replacement_of(each, step))
+                restored.append(await context.client.services.create(reduce(keep_protections, takers, step.old)))
         except SwarmError as error:
             if is_transient(error):
                 raise
@@ -99,8 +103,8 @@ async def _undo_unless_changed(
     """Undo a step, and return the service to wait for, if any. A second rollback would restore the failed version."""
     if keeps_deployment(plan, step) and step.old is not None and step.spec is not None:
         # The service's own rollback would keep the new size, and could restore earlier code.
-        is_undone = with_secret_versions_of(step.old, service.spec) == service.spec
-        return [service if is_undone else await replace_spec(context, service, step.spec, step.old)]
+        is_undone = with_secret_versions_of(keep_protections(step.old, step.spec), service.spec) == service.spec
+        return [service if is_undone else await _restore_spec(context, service, step.spec, step.old)]
     for attempts_left in reversed(range(CONFLICTS_MAX)):
         if not has_step_result(plan, step, service.spec):
             break
@@ -113,7 +117,7 @@ async def _undo_unless_changed(
     target = plan.rollback_targets.get(step.name)
     if target and step.old and is_same_deployment(step.old, service.spec) and not is_same_deployment(target, step.old):
         # The service's own rollback has kept a config that the deployment rotated.
-        return [await replace_spec(context, service, service.spec, with_size_of(target, service.spec))]
+        return [await _restore_spec(context, service, service.spec, with_size_of(target, service.spec))]
     state, old = service.update_status and service.update_status.state, get_previous_spec(plan, step)
     if has_rollback_state(service):
         if old and (warning := describe_rollback_data(service.spec, old, service.spec, "deploy the earlier file")):
@@ -122,6 +126,10 @@ async def _undo_unless_changed(
     # An interrupted run may have updated or created the service without waiting for it.
     is_restored = old is not None and not is_unscheduled_job(old) and is_same_deployment(old, service.spec)
     return [service] if is_restored else []
+
+
+async def _restore_spec(context: Context, service: Service, expected: ServiceSpec, earlier: ServiceSpec) -> Service:
+    return await replace_spec(context, service, expected, keep_protections(earlier, service.spec))
 
 
 async def _undo_step(context: Context, plan: ReleasePlan, step: ReleaseStep, service: Service) -> list[Service]:
@@ -146,7 +154,7 @@ async def _undo_step(context: Context, plan: ReleasePlan, step: ReleaseStep, ser
         # An update or restart since the release has made the release's own version the rollback target.
         if not is_same_except_size(replace(applied, task=service.spec.task), service.spec):
             raise concurrent_change_error(step.name)
-        return [await replace_spec(context, service, service.spec, with_size_of(old, service.spec))]
+        return [await _restore_spec(context, service, service.spec, with_size_of(old, service.spec))]
     # The service's rollback target may be older than the release, or a later version that a user has undone. Prefer it
     # only if it is the stable version of a canary release, unless the release changes only variables.
     keeps_more = plan.previous_variables is not None or step.name in plan.rollback_targets
@@ -158,5 +166,5 @@ async def _undo_step(context: Context, plan: ReleasePlan, step: ReleaseStep, ser
         or is_same_except_size(old, service.spec)
         or ((keeps_more or not is_stable) and not is_same_deployment(old, previous))
     ):
-        return [await replace_spec(context, service, service.spec, old)]
+        return [await _restore_spec(context, service, service.spec, old)]
     return [await context.client.services.put_rollback(service.id, service.meta.version)]

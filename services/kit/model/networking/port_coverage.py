@@ -1,0 +1,67 @@
+"""Extends the access controls of a published port to the service's other ports with the same target.
+
+Invariant: a port without the option ``public`` has each kind of access control that any port with its target has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.networking.port_policies import list_access_controls
+from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.states import DataPlane, PublishMode
+
+_NO_HTTP = HttpConfig()
+
+
+def list_written_ports(spec: ServiceSpec) -> list[PortConfig]:
+    """Return a stored spec's ports with only their own options and labels."""
+    return [effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports]
+
+
+def cover_port(port: PortConfig, ports: Iterable[PortConfig]) -> PortConfig:
+    """Return a port with the access controls that it lacks, each from the first of ``ports`` that has it."""
+    ingress = port.ingress
+    for other in () if ingress.public else _select_siblings(port, ports):
+        ingress = _add_missing_controls(ingress, other.ingress)
+    return port if ingress == port.ingress else replace(port, ingress=replace(ingress, plane=DataPlane.USERLAND))
+
+
+def find_uncovered_ports(spec: ServiceSpec) -> Iterator[tuple[int, str]]:
+    """Yield the index of each port on which gateways can't enforce the controls of its target, with the reason."""
+    ports = list_written_ports(spec)
+    guarded = [each for each in ports if list_access_controls(each.ingress)]
+    for index, port in enumerate(ports):
+        own, covered = port.ingress, cover_port(port, guarded).ingress
+        if covered == own:
+            continue
+        missing = " and ".join(each for each in list_access_controls(covered) if each not in list_access_controls(own))
+        # These options have another meaning on an HTTP port, or none.
+        obstacles = {
+            "sni": own.sni,
+            "proxy-from": own.proxy_from and not own.tls_secret,
+            "no h2c": any((each.ingress.http or _NO_HTTP).h2c for each in _select_siblings(port, guarded)),
+        }
+        cause = next((name for name, value in obstacles.items() if value and covered.http and not own.http), "")
+        if cause := "mode=host" if port.publish_mode is PublishMode.HOST else cause:
+            yield index, f"would bypass {missing} of target port {port.target_port}, because it has {cause}"
+
+
+def _select_siblings(port: PortConfig, ports: Iterable[PortConfig]) -> Iterator[PortConfig]:
+    return (each for each in ports if (each.target_port, each.protocol) == (port.target_port, port.protocol))
+
+
+def _add_missing_controls(own: IngressConfig, other: IngressConfig) -> IngressConfig:
+    http, given = own.http or _NO_HTTP, other.http or _NO_HTTP
+    if not (http.basic_auth_secret or http.forward_auth):
+        http = replace(
+            http,
+            basic_auth_secret=given.basic_auth_secret,
+            forward_auth=given.forward_auth,
+            forward_auth_headers=given.forward_auth_headers,
+        )
+    http = replace(http, maintenance=http.maintenance or given.maintenance)
+    return replace(own, allow=own.allow or other.allow, http=own.http if http == _NO_HTTP else http)
