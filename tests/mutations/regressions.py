@@ -238,8 +238,8 @@ REGRESSIONS = (
     ),
     _regression(
         "services/dispatcher/core/orchestrator/rejoined_nodes.py",
-        "a host without its records gets its pin while another host may have the current copy",
-        "elif not (host.has_former_id or have_all_joined):",
+        "a host gets its pin while another host may have the current copy",
+        "elif not have_other_hosts_rejoined(view, former.id):",
         "elif False:",
         "unit/dispatcher/test_cluster_restores.py::test_host_without_its_records_does_not_start_on_moved_copy",
     ),

@@ -15,6 +15,7 @@ LEASES_KIND: Final = "swarmbus-leases"
 SIGN_INS_KIND: Final = "swarmbus-sign-ins"
 HOSTNAMES_KIND: Final = "swarmbus-reserved-hostnames"
 OPERATIONS_KIND: Final = "swarmbus-operations"
+RESTORED_HOSTS_KIND: Final = "swarmbus-restored-hosts"
 LEADER_KINDS: Final = frozenset(
     {
         DIRECTORIES_KIND,
@@ -25,6 +26,7 @@ LEADER_KINDS: Final = frozenset(
         SIGN_INS_KIND,
         HOSTNAMES_KIND,
         OPERATIONS_KIND,
+        RESTORED_HOSTS_KIND,
     }
 )
 """The kinds of the resources that the leader writes automatically, and that can outlast what a user created."""

@@ -335,8 +335,8 @@ def test_stopping_task_uses_current_stop_grace_period() -> None:
     assert stopping.stop_grace_period_s == 15.0
 
 
-@pytest.mark.parametrize(("replicas", "pinned"), [(1, ("data", "own-2")), (2, ("own-2",))])
-def test_assignment_lists_pinned_volumes_before_pin_is_stored(replicas: int, pinned: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_assignment_lists_pinned_volumes_before_pin_is_stored(replicas: int) -> None:
     scene = Scene()
     sources: dict[str, dict[str, str]] = {"data": {}, "own-{{.Task.Slot}}": {}, "cache": {"swarmbus.keep": "no"}}
     mounts = tuple(Mount(type=MountType.VOLUME, source=name, target="/x", labels=sources[name]) for name in sources)
@@ -345,4 +345,4 @@ def test_assignment_lists_pinned_volumes_before_pin_is_stored(replicas: int, pin
     scene.write(create(Service(id=S, spec=spec)), create(template))
     scene.add("a", version=3)
     scene.change("a", slot=2)
-    assert scene.open().tasks[0].pinned_volumes == pinned
+    assert scene.open().tasks[0].pinned_volumes == ("data", "own-2")

@@ -86,6 +86,13 @@ class NewCluster(MemorySwarm):
         self.advance_time(30)
         return node_id
 
+    def join_last(self, old, name, **options):
+        """Join the other hosts that haven't joined, and then this one."""
+        for other in sorted(set(old.state.nodes) - {name}):
+            if f"new-{other}" not in self.state.nodes:
+                self.join(old, other)
+        return self.join(old, name, **options)
+
     def report_volumes(self, node, *removed):
         volumes = tuple(self.held.get(node, {}).values())
         report = ReportVolumes(session_id=SessionId(""), engines=("", DOCKER), volumes=volumes, removed=removed)
@@ -128,7 +135,7 @@ def test_restored_service_waits_until_its_host_rejoins(options):
     finding = only_finding(fresh, "db")
     assert f"was on node {node}" in finding.waits_for
     assert f"swarmctl volume rm --force --node {node} data" in finding.remedy
-    joined = fresh.join(old, node, **options)
+    joined = fresh.join_last(old, node, **options)
     assert fresh.nodes_of() == {joined}
     assert fresh.running("db")
     assert node not in fresh.state.nodes
@@ -137,7 +144,7 @@ def test_restored_service_waits_until_its_host_rejoins(options):
 def test_restored_service_finds_host_that_joined_before_restore():
     old, node = a_database()
     fresh = NewCluster()
-    joined = fresh.join(old, node)
+    joined = fresh.join_last(old, node)
     fresh.restore(back_up(old))
     assert fresh.nodes_of() == {joined}
 
@@ -148,16 +155,18 @@ def test_restored_service_waits_across_leader_change_and_repeated_restore():
     fresh.become_leader()
     fresh.restore(back_up(old))
     assert fresh.nodes_of() == set()
-    joined = fresh.join(old, node)
+    joined = fresh.join_last(old, node)
     fresh.restore(back_up(old))
     assert (fresh.nodes_of(), pinned_volume(fresh).node_id) == ({joined}, joined)
 
 
 def test_backup_of_restored_cluster_keeps_pins_that_are_still_awaited():
     old, node = a_database()
-    fresh = restored(restored(old))
+    first = restored(old)
+    fresh = restored(first)
+    fresh.join(first, "manager")
     assert fresh.nodes_of() == set()
-    assert {fresh.join(old, node)} == fresh.nodes_of()
+    assert {fresh.join_last(old, node)} == fresh.nodes_of()
 
 
 @pytest.mark.parametrize("has_volume", [False, True])
@@ -188,7 +197,8 @@ def test_host_without_its_records_gets_pin_only_when_no_other_host_can_have_volu
             fresh.write(build_remove_op(fresh.state.nodes[other]))
         elif others != "stay lost":
             fresh.join(old, other, has_id=others == "join")
-    if others == "stay lost":
+    if others != "join":
+        assert fresh.nodes_of() == set()
         pin(fresh, joined)
     fresh.advance_time(30)
     assert [task.node_id for task in fresh.running("db")] == [joined]
@@ -219,7 +229,8 @@ def test_host_without_its_records_does_not_start_on_moved_copy():
 def test_rejoined_host_without_its_volume_reports_it_as_missing():
     old, node = a_database()
     fresh = restored(old)
-    fresh.join(MemorySwarm(0), node)
+    old.held.clear()
+    fresh.join_last(old, node)
     assert fresh.nodes_of() == set()
     assert "missing" in only_finding(fresh, "db").waits_for
 
@@ -229,7 +240,7 @@ def test_old_copy_stays_old_when_its_host_rejoins_first_under_pinned_hostname():
     fresh = restored(old)
     stale = fresh.join(old, source, hostname=target)
     assert fresh.nodes_of() == set()
-    assert {fresh.join(old, target, hostname="other")} == fresh.nodes_of()
+    assert {fresh.join_last(old, target, hostname="other")} == fresh.nodes_of()
     assert fresh.state.local_volumes[f"{stale}//data"].moved_to is not None
 
 
@@ -291,7 +302,10 @@ def test_volume_restore_is_canceled_when_host_rejoins_restored_cluster(is_old):
     add_copies(fresh, "manager")
     joined = fresh.join(old, node)
     complete(fresh, task)
-    assert fresh.nodes_of() == (set() if is_old else {joined})
+    assert fresh.nodes_of() == set()
+    pin(fresh, joined)
+    fresh.advance_time(30)
+    assert fresh.nodes_of() == {joined}
 
 
 def test_remedy_names_other_copy_when_volume_was_moved_and_removed_after_backup():
@@ -338,7 +352,7 @@ def test_restored_service_keeps_slot_that_owns_data(replicas):
     old.write(build_update_op(replace(pinned_volume(old), slot=5)))
     old.scale("db", replicas)
     fresh = restored(old)
-    joined = fresh.join(old, node)
+    joined = fresh.join_last(old, node)
     assert (5, joined) in {(task.slot, task.node_id) for task in fresh.running("db")}
 
 
@@ -428,7 +442,7 @@ def test_restore_keeps_new_version_that_already_runs_everywhere():
     old.advance_time(1)
     assert (old.images(old.running("db")), old.service("db").update_status.state) == (["v2"], UpdateState.UPDATING)
     fresh = restored(old)
-    fresh.join(old, node)
+    fresh.join_last(old, node)
     assert fresh.images(fresh.running("db")) == ["v2"]
 
 
@@ -444,7 +458,7 @@ def test_restore_does_not_resume_volume_move():
     old, source, _ = start_migration()
     fresh = restored(old)
     assert {service.name for service in fresh.state.services.values()} == {"db"}
-    assert {fresh.join(old, source)} == fresh.nodes_of()
+    assert {fresh.join_last(old, source)} == fresh.nodes_of()
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -455,13 +469,11 @@ def test_client_does_not_restore_volumes_through_leader_of_earlier_release(is_ol
     assert connection.call.await_count == 1
 
 
-def test_service_that_started_empty_before_its_host_rejoined_is_reported():
+def test_service_that_started_empty_before_its_host_joined_is_reported():
     old = MemorySwarm(1)
-    parts = back_up(old)
     old.create_service(with_volume())
     old.advance_time(30)
     fresh = NewCluster()
-    fresh.restore(parts)
     fresh.create_service(with_volume())
     fresh.advance_time(60)
     host = fresh.join(old, "n1")
@@ -479,25 +491,6 @@ def test_service_does_not_wait_for_unknown_volume_if_pinning_is_disabled():
     fresh.advance_time(30)
     assert UNKNOWN_NODE not in fresh.state.nodes
     assert fresh.running("db")
-
-
-@pytest.mark.parametrize("switches", [False, True])
-def test_current_copy_is_reported_when_host_with_outdated_copy_rejoined_first(switches):
-    old, lost = a_database()
-    target, parts = other_nodes(lost)[0], back_up(old)
-    old.lose_node(lost)
-    old.advance_time(300)
-    complete(old, start_restore(old, lost, target))
-    fresh = NewCluster()
-    fresh.restore(parts)
-    outdated, current = fresh.join(old, lost), fresh.join(old, target)
-    assert f"To switch, run `swarmctl volume pin data {target}`" in only_finding(fresh, "db").remedy
-    assert list_pins_for_node(fresh.state, fresh.planning.loop(VolumePinningLoop), current) == []
-    chosen = current if switches else outdated
-    pin(fresh, chosen)
-    fresh.end_task(fresh.running("db")[0], TaskState.FAILED)
-    fresh.advance_time(60)
-    assert ([task.node_id for task in fresh.running("db")], find_volume_problems(fresh.state)) == ([chosen], ())
 
 
 @pytest.mark.parametrize(("keep", "image"), [("yes", "v2"), ("no", "v1")])
@@ -536,7 +529,7 @@ def test_copy_that_is_known_to_be_outdated_is_no_issue_when_its_host_rejoins_las
     complete(old, start_restore(old, lost, target))
     fresh = restored(old)
     current = fresh.join(old, target)
-    fresh.join(old, lost, superseded=(DATA,))
+    fresh.join_last(old, lost, superseded=(DATA,))
     assert (fresh.nodes_of(), find_volume_problems(fresh.state)) == ({current}, ())
 
 

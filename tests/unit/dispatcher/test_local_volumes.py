@@ -78,7 +78,7 @@ def test_pinned_volume_is_listed_as_in_use_even_when_its_task_is_not_running() -
 
 def test_unpinned_volume_is_listed_as_used_by_services_that_run_on_its_node() -> None:
     swarm = MemorySwarm(3)
-    swarm.create_service(with_volume("web", replicas=3))
+    swarm.create_service(with_volume("web", keep="no", replicas=3))
     swarm.advance_time(5)
     assert users_by_node(swarm) == {"n1": ("web",), "n2": ("web",), "n3": ("web",)}
     swarm.scale("web", 1)

@@ -28,7 +28,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Availability, FailureAction, MountType, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.volumes import AccessMode, AccessSharing, VolumeSpec
-from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.state.transaction import create
 from tests.support.simulated.autoscaled_swarm import AutoscaledSwarm, an_autoscaled_spec
 from tests.support.simulated.canary_releases import CanarySwarm
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
@@ -87,10 +87,10 @@ def with_secret(swarm: MemorySwarm, spec: ServiceSpec) -> ServiceSpec:
 
 def test_rotation_starts_no_canary_on_volume_that_was_pinned_after_steps_were_set() -> None:
     swarm = MemorySwarm(1)
+    swarm.set_orchestration(keep_volumes=False)
     swarm.create_service(with_secret(swarm, with_volume("web", update=START_FIRST)))
+    swarm.set_orchestration(keep_volumes=True)
     swarm.advance_time(30)
-    (volume,) = swarm.state.local_volumes.values()
-    swarm.write(build_update_op(replace(volume, kept=True, slot=1)))
     rotate_secret(swarm, "key2")
     assert [task.spec_version for task in swarm.running()] == [2]
 

@@ -6,12 +6,12 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.specs import Global, Placement, Replicated, ServiceSpec, UpdateConfig
+from swarmbus.kit.model.specs import Global, Placement, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, get_volume_key
 from tests.support.oracles.call_count import count_calls
 from tests.support.simulated.convergence import MemorySwarm
-from tests.unit.dispatcher.test_volume_pinning import a_database, drain, with_volume
+from tests.unit.dispatcher.test_volume_pinning import a_database, drain, spread, with_volume
 
 START_FIRST = UpdateConfig(order=UpdateOrder.START_FIRST)
 
@@ -45,7 +45,7 @@ def test_no_pinning_notice_is_shown_when_pinning_is_set_explicitly_or_does_not_a
     swarm = MemorySwarm(3)
     for keep in ("yes", "no"):
         assert notices_for(swarm, with_volume(keep=keep)) == ()
-    assert notices_for(swarm, with_volume("web", replicas=3)) == ()
+    assert notices_for(swarm, spread(with_volume("web", replicas=3))) == ()
     assert notices_for(swarm, replace(with_volume("web"), mode=Global())) == ()
     swarm.set_orchestration(keep_volumes=False)
     assert notices_for(swarm, with_volume()) == ()
@@ -59,23 +59,11 @@ def test_notice_for_new_service_shows_node_that_has_existing_volume_data() -> No
     assert notice.startswith(f"shop is pinned to its volume data on {node} (created ")
 
 
-def test_notice_warns_against_start_first_for_databases() -> None:
+def test_notice_says_that_start_first_acts_as_stop_first() -> None:
     swarm = MemorySwarm(3)
-    assert notices_for(swarm, with_volume(update=START_FIRST)) == (
-        "db: start-first lets two tasks write to data concurrently, and tasks are not pinned to it: use stop-first for a database",
-    )
     assert notices_for(swarm, with_volume(keep="yes", update=START_FIRST)) == (
         "db: start-first acts as stop-first, because only one task at a time can write to data",
     )
-
-
-def test_start_first_notice_is_repeated_by_update_that_starts_second_writer() -> None:
-    swarm, spec = MemorySwarm(3), with_volume(update=START_FIRST)
-    first = notices_for(swarm, spec)
-    swarm.create_service(spec)
-    swarm.advance_time(5)
-    assert notices_for(swarm, spec) == ()
-    assert notices_for(swarm, replace(spec, task=replace(spec.task, force_update=1))) == first
 
 
 def test_notice_names_constraint_that_excludes_node_with_volume_data() -> None:
@@ -119,15 +107,6 @@ def test_notice_lists_size_and_age_of_each_copy_when_volume_is_on_several_nodes(
     assert notices_for(swarm, with_volume()) == (
         "data is on n1 (2GiB, written 2023-11-14) and n3 (2GiB, written 2020-09-13), so db waits unless it already"
         " uses one of them: run `swarmctl volume pin data n1` to use that copy",
-    )
-
-
-def test_scale_up_notice_warns_that_only_one_replica_has_volume_data() -> None:
-    swarm, _ = a_database()
-    assert notices_for(swarm, replace(with_volume(), mode=Replicated(replicas=3))) == (
-        "only db.1 is pinned to data: other tasks on its node use the same copy concurrently, which corrupts a database,"
-        " and tasks on other nodes use empty or outdated copies. For a replicated"
-        " database, use data-{{.Task.Slot}}",
     )
 
 

@@ -8,7 +8,16 @@ import pytest
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
-from swarmbus.kit.model.specs import ContainerSpec, Mount, ReplicatedJob, Resources, ServiceSpec, TaskSpec, UpdateConfig
+from swarmbus.kit.model.specs import (
+    ContainerSpec,
+    Mount,
+    Placement,
+    ReplicatedJob,
+    Resources,
+    ServiceSpec,
+    TaskSpec,
+    UpdateConfig,
+)
 from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
@@ -25,6 +34,10 @@ def with_volume(name: str = "db", source: str = "data", keep: str = "", **fields
     mount = Mount(type=MountType.VOLUME, source=source, target="/data", labels=labels)
     container = ContainerSpec(image="v1", mounts=(mount,))
     return a_service_spec(name, task=TaskSpec(driver="fake", container=container), **fields)  # type: ignore[arg-type]
+
+
+def spread(spec: ServiceSpec, placement: Placement | None = None) -> ServiceSpec:
+    return _replace(spec, task=_replace(spec.task, placement=placement or Placement(max_replicas=1)))
 
 
 def drain(swarm: MemorySwarm, node: str, *, activate: bool = False) -> None:
@@ -156,13 +169,11 @@ def test_task_status_lists_its_volumes_when_they_are_on_different_nodes() -> Non
     "fields",
     [
         {"keep": "no"},
-        {"replicas": 2},
-        {"update": UpdateConfig(order=UpdateOrder.START_FIRST)},
         {"source": "cache-{{.Task.ID}}"},
         {"source": ""},
     ],
 )
-def test_volume_that_appears_to_be_cache_is_not_pinned(fields: dict[str, object]) -> None:
+def test_volume_that_user_made_temporary_is_not_pinned(fields: dict[str, object]) -> None:
     swarm = MemorySwarm(3)
     swarm.create_service(with_volume("web", **fields))  # type: ignore[arg-type]
     swarm.advance_time(5)
@@ -172,10 +183,9 @@ def test_volume_that_appears_to_be_cache_is_not_pinned(fields: dict[str, object]
     assert all(task.node_id != node for task in swarm.running("web"))
 
 
-def test_explicit_pin_option_pins_volume_that_appears_to_be_cache() -> None:
+def test_explicit_pin_option_pins_volume_of_spread_replicas() -> None:
     swarm = MemorySwarm(3)
-    order = UpdateConfig(order=UpdateOrder.START_FIRST)
-    swarm.create_service(with_volume("web", keep="yes", update=order))
+    swarm.create_service(spread(with_volume("web", keep="yes", replicas=2)))
     swarm.advance_time(5)
     drain(swarm, str(swarm.running("web")[0].node_id))
     assert swarm.running("web") == []
@@ -229,12 +239,11 @@ def test_enabling_pin_option_pins_volume_to_its_current_node_without_restart() -
     )
 
 
-@pytest.mark.parametrize("setting", ["order", "cluster"])
+@pytest.mark.parametrize("setting", ["placement", "cluster"])
 def test_volume_becomes_pinned_when_settings_that_exempted_it_are_changed(setting: str) -> None:
     swarm = MemorySwarm(1)
     swarm.set_orchestration(keep_volumes=setting != "cluster")
-    order = UpdateConfig(order=UpdateOrder.START_FIRST if setting == "order" else UpdateOrder.STOP_FIRST)
-    swarm.create_service(with_volume(update=order))
+    swarm.create_service(spread(with_volume(replicas=2)) if setting == "placement" else with_volume())
     swarm.advance_time(5)
     assert swarm.state.find_pinned_volume(DATA) is None
     swarm.set_orchestration(keep_volumes=True)
@@ -256,11 +265,11 @@ def test_per_slot_volumes_stay_pinned_and_scale_down_removes_highest_slots() -> 
     assert {task.slot: task.node_id for task in swarm.running("db")} == nodes
 
 
-def test_service_keeps_original_volume_after_scaling_up_and_down() -> None:
+def test_service_keeps_original_volume_after_spreading_and_scaling_down() -> None:
     swarm, node = a_database()
     swarm.create_service(a_service_spec("web", replicas=9))
-    swarm.scale("db", 4)
-    swarm.advance_time(5)
+    swarm.update_service("db", spread(with_volume(replicas=3)))
+    swarm.advance_time(60)
     assert len({task.node_id for task in swarm.running("db")}) > 1
     swarm.scale("db", 1)
     swarm.advance_time(5)
@@ -330,12 +339,10 @@ def test_no_volume_is_pinned_until_every_node_has_reported_its_volumes() -> None
     assert swarm.state.find_pinned_volume(DATA) is None
     first = str(swarm.running("db")[0].node_id)
     drain(swarm, first)
-    second = str(swarm.running("db")[0].node_id)
-    assert second != first
+    assert swarm.running("db") == [], "the task must wait for the only copy, although it has no pin"
     swarm.responsive_nodes.add(unreported)
     swarm.advance_time(5)
-    assert swarm.state.find_pinned_volume(DATA) is None, "the volume must not be pinned when two nodes have data"
-    assert len([volume for volume in swarm.state.local_volumes.values() if volume.name == "data"]) == 2
+    assert pinned_volume(swarm).node_id == first
 
 
 def test_pinned_task_waits_for_capacity_on_its_node() -> None:

@@ -277,7 +277,7 @@ def test_gaps_are_listed_before_backups_are_enabled() -> None:
 
 def test_remedy_covers_unpinned_volume() -> None:
     cluster = Cluster()
-    cluster.create_service(with_volume("web", "shared", replicas=2))
+    cluster.create_service(with_volume("web", "shared", keep="no"))
     cluster.advance_time(5)
     [gap] = [each for each in cluster.report.gaps if each.kind == "volume"]
     *_, name, node = gap.commands[0].argv
@@ -288,7 +288,7 @@ def test_remedy_covers_unpinned_volume() -> None:
     cluster.add_node("n2")
     cluster.create_service(with_volume("everywhere", "shared", mode=Global()))
     cluster.advance_time(5)
-    assert any("also uses other copies" in each.problem for each in cluster.report.gaps)
+    assert any("other copies are in use" in each.problem for each in cluster.report.gaps)
 
 
 def test_inconsistent_copy_is_issue() -> None:

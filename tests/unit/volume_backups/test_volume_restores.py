@@ -38,6 +38,7 @@ from tests.unit.dispatcher.test_volume_pinning import (
     drain,
     pinned_volume,
     reconnect,
+    spread,
     with_volume,
 )
 from tests.unit.dispatcher.test_why_findings import only_finding
@@ -408,12 +409,12 @@ def test_restore_is_canceled_while_task_still_writes_to_unavailable_volume(cause
     assert [task.node_id for task in active_tasks(swarm)] == [pinned_volume(swarm).node_id] == [node]
 
 
-@pytest.mark.parametrize(("name", "fields"), [("db", {"replicas": 6}), ("logs", {"mode": Global()})])
+@pytest.mark.parametrize(("name", "fields"), [("db", {"replicas": 3}), ("logs", {"mode": Global()})])
 def test_tasks_that_ignore_pin_are_guarded_on_pinned_copy_and_reported_on_others(name, fields):
     swarm, node = a_database()
-    spec = with_volume(name, **fields)
+    spec = spread(with_volume(name, **fields))
     swarm.update_service(name, spec) if name == "db" else swarm.create_service(spec)
-    swarm.advance_time(30)
+    swarm.advance_time(60)
     guards = {(task.node_id == node, assignment(swarm, task).pinned_volumes) for task in swarm.running(name)}
     assert guards == {(True, ("data",)), (False, ())}
     assert "writes to a separate copy of data" in only_finding(swarm, name).waits_for

@@ -43,6 +43,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     get_volume_pin_setting,
     is_volume_unpinned,
 )
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_hosts
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
@@ -294,6 +295,10 @@ class _PartRestore:
     def _finish_restore(self, backed_up: Cluster) -> Iterator[Object]:
         """Yield the writes for the cluster, which is the last object of a backup."""
         yield from _restore_cluster_settings(self.cluster, backed_up)
+        if not self._is_recovery:
+            nodes = (each for each in (*self._state.nodes.values(), *self.objects.values()) if isinstance(each, Node))
+            former = {each.id for each in nodes if each.backed_up_at is not None} - {UNKNOWN_NODE}
+            yield from record_absent_hosts(self._state, former, self.objects.values())
         if self._get(Table.NODE, UNKNOWN_NODE) is not None:
             yield from self._restore_node(build_unknown_node(self._at))
 
@@ -321,7 +326,7 @@ class _PartRestore:
                 key = mounted.key
                 if self._has_local_volumes:
                     needs_pin = not is_volume_unpinned(self._state, service.spec, mounted)
-                else:  # A pin outlasts a change to start-first or to more replicas, so the spec doesn't rule one out.
+                else:  # A pin outlasts a change that spreads the replicas, so the spec doesn't rule one out.
                     needs_pin = (
                         not is_global(service.spec) and get_volume_pin_setting(service.spec, mounted) is not False
                     )

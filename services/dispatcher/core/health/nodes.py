@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.health.remedies import suggest_directory_fix
 from swarmbus.dispatcher.core.health.sites import find_site_issues
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
+from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
 from swarmbus.dispatcher.core.local_volumes.problems import (
     build_blocked_wake_finding,
@@ -27,6 +28,7 @@ from swarmbus.dispatcher.core.local_volumes.problems import (
 )
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import has_host_rejoined
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task, is_task_active
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
@@ -234,7 +236,10 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
     state = f"{format_node_state(node).lower()}, {node.spec.availability.value}"
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
     tasks = [task for task in live if not is_standalone_container_task(view, task)]
-    if node.backed_up_at is not None:
+    if node.backed_up_at is not None and node.id != UNKNOWN_NODE and has_host_rejoined(view, node.id):
+        remedy = suggest("its host has rejoined, and ", swarmctl("why"), " shows how to confirm each volume")
+        yield Issue(about=name, state=state, waits_for="a decision on its volumes", **remedy.fields)
+    elif node.backed_up_at is not None:
         remedy = _suggest_former_node_fix(view, node)
         yield Issue(about=name, state=state, waits_for="its host to join the restored cluster", **remedy.fields)
     elif node.status.state is not NodeState.READY:

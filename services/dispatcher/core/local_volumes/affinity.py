@@ -4,8 +4,8 @@ A task that mounts a named volume needs the data that its predecessor wrote. Sev
 the same name, and the store marks one of them as pinned (``LocalVolume.kept``). The slots that use the volume run only
 on that node, and wait if it is unavailable.
 
-Some volumes, such as caches, aren't pinned (see ``is_volume_unpinned``). This applies if several tasks share the volume name,
-if updates are start-first (except for a database server), or if the user disables pinning.
+A named volume is one set of data, unless the user chose a copy for each node (see ``is_volume_unpinned``). Copies that
+already exist on several nodes stay in use until a user pins one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_kee
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_job_iteration,
     is_global,
-    is_job,
     is_stopped_for_sleep,
     is_task_active,
     may_have_started,
@@ -38,8 +37,8 @@ from swarmbus.kit.model.objects import (
     SpecVersion,
     Task,
 )
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, TaskSpec, UpdateConfig
-from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
+from swarmbus.kit.model.specs import Replicated, ReplicatedJob, Resources, ServiceSpec, TaskSpec, UpdateConfig
+from swarmbus.kit.model.states import Availability, MountType, NodeState, PublishMode, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
     HeldVolume,
@@ -101,9 +100,37 @@ def is_volume_unpinned(view: StoreView, spec: ServiceSpec, mounted: DataMount) -
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return not preference
-    if not is_job(spec) and starts_first(spec, spec.update):
+    return not mounted.is_slots_own and spreads_replicas(spec)
+
+
+def spreads_replicas(spec: ServiceSpec) -> bool:
+    """Return whether a service's placement asks for its tasks to run on several nodes."""
+    placement, count = spec.task.placement, max_concurrent_tasks(spec)
+    avoids_itself = spec.annotations.name.lower() in map(str.lower, placement.anti_affinity)
+    return count > 1 and (avoids_itself or bool(placement.preferences) or 0 < placement.max_replicas < count)
+
+
+def is_tied_to_volume(view: StoreView, service: Service, slot: SlotKey, template: ServiceSpec | SpecVersion) -> bool:
+    """Return whether a slot can't change nodes, because it has a volume that is pinned or needs a pin."""
+    return bool(
+        find_slot_pinned_volumes(view, service, slot, template) or list_volumes_to_pin(view, service, slot, template)
+    )
+
+
+def can_overlap_on_volumes(view: StoreView, service: Service, slot: SlotKey) -> bool:
+    """Return whether a slot's volumes let its new task start before the old one stops.
+
+    Both would run on the volumes' node. That adds no new kind of writer if replicas already share the volumes, but the
+    node must have room: otherwise, each task would wait for the other.
+    """
+    spec = service.spec
+    if isinstance(slot, str) or not is_tied_to_volume(view, service, slot, spec):
         return True
-    return not mounted.is_slots_own and max_concurrent_tasks(spec) > 1
+    has_host_port = any(port.publish_mode is PublishMode.HOST and port.published_port for port in spec.endpoint.ports)
+    has_limit = spec.task.placement.max_replicas or spec.task.resources.reservations != Resources()
+    if has_host_port or has_limit or spreads_replicas(spec) or max_concurrent_tasks(spec) <= 1:
+        return False
+    return not any(mounted.is_slots_own for mounted in list_slot_volume_mounts(spec, service.id, slot))
 
 
 def starts_first(spec: ServiceSpec, config: UpdateConfig) -> bool:
@@ -132,7 +159,10 @@ def max_concurrent_tasks(spec: ServiceSpec) -> int:
 def find_slot_pinned_volumes(
     view: StoreView, service: Service, slot: SlotKey, template: ServiceSpec | SpecVersion
 ) -> list[LocalVolume]:
-    """Return the pinned volumes that determine a slot's node. If they are on different nodes, the slot can't run."""
+    """Return the pinned volumes that determine a slot's node. If they are on different nodes, the slot can't run.
+
+    For a replica that has a separate copy of a pinned volume, the result has that copy instead.
+    """
     copied = template.task.copies
     if copied is not None:
         volume = None if copied.is_new else view.find_pinned_volume(VolumeKey(engine=copied.engine, name=copied.name))
@@ -143,8 +173,32 @@ def find_slot_pinned_volumes(
     for mounted in list_slot_volume_mounts(template, service.id, slot):
         volume = view.find_pinned_volume(mounted.key)
         if volume is not None and volume_pins_slot(view, service.spec, mounted, volume, slot):
-            found.append(volume)
+            found.append(find_separate_copy(view, service, volume, slot) or volume)
     return found
+
+
+def find_separate_copy(view: StoreView, service: Service, pinned: LocalVolume, slot: SlotKey) -> LocalVolume | None:
+    """Return the copy that a replica last used, if that isn't the pinned one and no user has chosen between them.
+
+    Such copies remain from replicas that were spread, or that version 0.5.0 placed. Following the pin would abandon
+    their data at the next restart.
+    """
+    if pinned.slot in {0, slot} or max_concurrent_tasks(service.spec) <= 1:
+        return None
+    placed = [
+        task for task in view.tasks_of_service(service.id).values() if task.slot == slot and may_have_started(task)
+    ]
+    last = max(placed, key=lambda task: task.meta.created_at, default=None)
+    if last is None or last.node_id is None or last.node_id == pinned.node_id:
+        return None
+    copy = view.local_volumes.get(build_local_volume_id(last.node_id, get_volume_key(pinned.held)))
+    return copy if copy is not None and copy.moved_to is None else None
+
+
+def has_sharing_replicas(view: StoreView, key: VolumeKey) -> bool:
+    """Return whether several replicas must use one copy of a volume. A copy that a user chooses is then for all slots."""
+    specs = (each.spec for each in view.services.values() if can_mount_volume(each.spec.task, key))
+    return any(max_concurrent_tasks(spec) > 1 and not spreads_replicas(spec) for spec in specs)
 
 
 def iter_pinned_volume_slots(
@@ -256,10 +310,8 @@ def volume_pins_slot(
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return preference
-    # If a service was scaled up from one replica, only the original slot is pinned to the volume. The new slots use
-    # the copy on whichever node they run.
-    is_one_of_many = isinstance(spec.mode, Replicated) and spec.mode.replicas > 1 and not mounted.is_slots_own
-    return not is_one_of_many or volume.slot in {0, slot}
+    # Of replicas that the user has spread, only the one that had the volume first stays with it.
+    return mounted.is_slots_own or not spreads_replicas(spec) or volume.slot in {0, slot}
 
 
 def find_pinned_node(view: StoreView, service: Service, slot: SlotKey) -> NodeId | None:

@@ -11,6 +11,7 @@ Invariants:
 
 - Nothing is pinned until every ready node has reported its volumes, because a node may have a copy that isn't in the
   store yet.
+- Nothing is pinned or created while a restored cluster awaits its hosts (``restored_hosts.py``), for the same reason.
 - A pinned volume that is missing on its node stays in the store, because its disk may be only temporarily unavailable.
   So does one that was deleted outside the cluster, if a service still uses it.
 - A copy that a restore job is creating is neither pinned nor counted as found (``features/volume_backups/core/restore_loop.py``).
@@ -23,6 +24,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import (
+    UNKNOWN_NODE,
     describe_copy_choice,
     describe_restore_wait,
     describe_stale_copy,
@@ -39,10 +41,12 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     list_volumes_to_pin,
     mark_copies_stale,
     may_use_local_volume,
+    spreads_replicas,
 )
 from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import find_service_to_await
 from swarmbus.dispatcher.core.local_volumes.placement import UNPINNED, VolumePlacement, get_move_task_placement
 from swarmbus.dispatcher.core.local_volumes.repinned_tasks import replace_repinned_task
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import describe_host_wait, list_awaited_hosts
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -180,7 +184,7 @@ class VolumePinningLoop:
                 return map(_to_work_queue_key, list(self._users))
             case Service() if obj.spec.task.copies is not None:
                 return self._index_restore(view, obj)
-            case Service() if isinstance(old, Service) and old.spec.update.order is not obj.spec.update.order:
+            case Service() if isinstance(old, Service) and spreads_replicas(old.spec) is not spreads_replicas(obj.spec):
                 return _mounted_volume_keys(view, obj.id, obj.spec)
             case _:
                 pass
@@ -311,16 +315,29 @@ class VolumePinningLoop:
                 return VolumePlacement(waits_for=describe_restore_wait(key, job), is_brief=True)
             if key in self._canceled:
                 return VolumePlacement(waits_for=f"the restore of its volume {key.name} to stop", is_brief=True)
+            if list_awaited_hosts(view, key):
+                return VolumePlacement(waits_for=describe_host_wait(key), is_brief=True)
             # Without this wait, a task starts on the outdated copy that a move left behind, once the current copy is
             # abandoned.
             if old := find_stale_volume_copy(view, key, self._nodes.get(key, ())):
                 return VolumePlacement(waits_for=describe_stale_copy(view, old))
-            if len(self._nodes.get(key, ())) > 1:
-                used = self._find_copy_in_use(view, task, key)
-                if used is None or node_id not in {None, used} or not can_node_keep_tasks(view.nodes.get(used)):
-                    return VolumePlacement(waits_for=describe_copy_choice(key))
-                node_id = used
+            nodes = self._nodes.get(key, {}).keys() | self._list_writing_nodes(view, key)
+            if not nodes:
+                continue
+            used = next(iter(nodes)) if len(nodes) == 1 else self._find_copy_in_use(view, task, key)
+            if used is None or node_id not in {None, used}:
+                return VolumePlacement(waits_for=describe_copy_choice(key))
+            if not can_node_keep_tasks(view.nodes.get(used)):
+                unavailable = describe_volume_wait_reason(view, [get_or_build_copy(view, used, key)])
+                return VolumePlacement(waits_for=unavailable if len(nodes) == 1 else describe_copy_choice(key))
+            node_id = used
         return VolumePlacement(node_id=node_id)
+
+    def _list_writing_nodes(self, view: PlannerView, key: VolumeKey) -> set[NodeId]:
+        """Return the nodes where tasks use a volume, except lost ones, whose copy a user may have abandoned."""
+        users = filter(None, map(view.tasks.get, self._users.get(key, ())))
+        nodes = {task.node_id for task in users if task.node_id is not None and _may_be_writing(task)}
+        return {each for each in nodes if not is_node_lost(view, each)}
 
     def _find_copy_in_use(self, view: PlannerView, task: Task, key: VolumeKey) -> NodeId | None:
         """Return the node whose copy a task's predecessor used, or else the only node where tasks use the volume."""
@@ -328,7 +345,7 @@ class VolumePinningLoop:
         nodes = [each.node_id for each in earlier if each.node_id and self._find_task_mount(view, each, key)][-1:]
         users = (view.tasks.get(each) for each in self._users.get(key, ()))
         nodes = nodes or list({each.node_id for each in users if each and each.node_id and _may_be_writing(each)})
-        return nodes[0] if len(nodes) == 1 and nodes[0] in self._nodes[key] else None
+        return nodes[0] if len(nodes) == 1 and nodes[0] in self._nodes.get(key, ()) else None
 
     def find_restore_job(self, view: PlannerView, key: VolumeKey) -> Service | None:
         return find_restore_job((view.services[each] for each in self._restores), key)
@@ -421,6 +438,9 @@ class VolumePinningLoop:
             if volume.missing and each.made_at != volume.held.made_at and self._is_being_restored(view, key):
                 continue
             fresh = replace(volume, held=each, missing=False)
+            # A host from an earlier cluster knows that this copy was replaced, even if the backup has no such volume.
+            if key not in known and key in report.superseded and view.find_pinned_volume(key) is None:
+                fresh = replace(fresh, moved_to=UNKNOWN_NODE)
             if fresh != known.get(key):
                 yield fresh, True
         for key, known_volume in known.items():
@@ -484,7 +504,7 @@ class VolumePinningLoop:
             if (mounted := self._find_task_mount(view, task, key)) is not None
             and not is_volume_unpinned(view, service.spec, mounted)
         ]
-        if not bound or self._unreported or self._is_being_restored(view, key):
+        if not bound or self._unreported or self._is_being_restored(view, key) or list_awaited_hosts(view, key):
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
         active_users = (task for task in users if _may_be_writing(task) and not is_node_lost(view, task.node_id))

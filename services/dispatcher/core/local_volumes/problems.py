@@ -28,6 +28,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     is_volume_unpinned,
     iter_pinned_volume_slots,
     list_volumes_to_pin,
+    spreads_replicas,
 )
 from swarmbus.dispatcher.core.local_volumes.duplicates import (
     describe_copies,
@@ -38,6 +39,11 @@ from swarmbus.dispatcher.core.local_volumes.duplicates import (
 )
 from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import is_late_copy, iter_tasks_on_other_copies
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import (
+    describe_host_wait,
+    has_host_rejoined,
+    list_awaited_hosts,
+)
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import (
@@ -47,11 +53,11 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
-from swarmbus.kit.model.objects import LocalVolume, Service, Task
+from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.view import StoreView, get_node_name
@@ -238,6 +244,10 @@ def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) ->
             return VolumeWaitReason(
                 describe_restore_wait(key, job), remedy, key.name, needs_user=has_job_failed(view, job)
             )
+        if hosts := list_awaited_hosts(view, key):
+            return VolumeWaitReason(
+                describe_host_wait(key), _suggest_host_fix(view, key, hosts), key.name, needs_user=True
+            )
         if old := find_stale_volume_copy(view, key, view.nodes):
             return VolumeWaitReason(
                 describe_stale_copy(view, old), stale_copy_remedy(view, old), old.name, needs_user=True
@@ -247,6 +257,21 @@ def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) ->
             remedy = suggest(f"choose one of the copies on {describe_copies(view, copies)}, such as with ", pin)
             return VolumeWaitReason(describe_copy_choice(key), remedy, key.name, needs_user=True)
     return None
+
+
+def _suggest_host_fix(view: StoreView, key: VolumeKey, hosts: Sequence[Node]) -> Remedy:
+    """Return the remedy for a volume that the cluster backup doesn't have."""
+    if copies := [
+        each
+        for each in list_volume_copies(view, key)
+        if each.moved_to is None and each.node_id in view.nodes and not is_on_former_node(view, each)
+    ]:
+        pin = suggest(format_volume_pin_command(view, copies), " if that copy is current")
+    else:
+        pin = suggest(swarmctl("volume pin --force", key.name, Placeholder("NODE")), " to start with an empty volume")
+    names = format_name_list(each.name or each.id for each in hosts)
+    remove = swarmctl("node rm", Placeholder("ID"))
+    return suggest(f"join {names} to this cluster, and run ", remove, " for each host that is lost. Or run ", pin)
 
 
 def _suggest_restore_fix(view: StoreView, job: Service) -> Remedy:
@@ -294,14 +319,20 @@ def iter_wrong_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
 
 
 def _build_separate_copy_problem(view: StoreView, service: Service, node: str, pinned: LocalVolume) -> VolumeProblem:
-    """Return the problem for a global task, or an added replica, that doesn't run on a pinned volume's node."""
+    """Return the problem for a task that doesn't follow a pin."""
     pinned_node = get_node_name(view, pinned.node_id)
-    fix = f"constrain {service.name} to {pinned_node}" if is_global(service.spec) else f"scale {service.name} to 1"
+    if is_global(service.spec):
+        fix = suggest(f"constrain {service.name} to {pinned_node}")
+    elif spreads_replicas(service.spec):
+        fix = suggest(f"scale {service.name} to 1")
+    else:
+        pin, restart = format_volume_pin_command(view, [pinned]), swarmctl("service update --force", service.name)
+        fix = suggest("to use only the pinned copy, run ", pin, " and ", restart)
     return VolumeProblem(
         volume=pinned.name,
         node=node,
         what=f"{service.name} writes to a separate copy of {pinned.name} on {node}, while the pinned copy is on {pinned_node}",
-        remedy=f"{fix}, or set volume-pin=no on its mount if each node needs its own copy",
+        **suggest(fix, ", or set volume-pin=no on its mount if each node needs its own copy").fields,
         service=service.name,
     )
 
@@ -385,6 +416,8 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
             discard = swarmctl("volume rm --force --node", format_node_reference(view, volume.node_id), volume.name)
             same_host = 'for the only manager, see "lost its Raft store" in docs/troubleshooting/disaster-recovery.md'
             join = f"join {host} to this cluster with its state directory ({same_host})"
+            if volume.node_id != UNKNOWN_NODE and has_host_rejoined(view, volume.node_id):
+                join = "join the other hosts of the backup, which may have a newer copy"
             return _suggest_lost_volume_fix(view, volume, service or "its tasks", join, discard)
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)
     # After one volume of a lost node is restored, the others can't be moved from that node.

@@ -15,9 +15,11 @@ from swarmbus.dispatcher.core.base.object_lookup import find_node, format_name_l
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_restore_job,
+    find_separate_copy,
     find_tasks_using_volume,
     get_volume_pin_setting,
     has_job_failed,
+    has_sharing_replicas,
     is_pinning_enabled,
     iter_local_volume_mounts,
     iter_pinned_volume_slots,
@@ -25,6 +27,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     volume_pins_slot,
 )
 from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_abandoned_volume
 from swarmbus.dispatcher.core.planning.control_loop import is_node_up
 from swarmbus.dispatcher.core.tasks.lifecycle import is_job, is_task_active, with_task_state
 from swarmbus.kit.errors import FailedPrecondition, NotFound
@@ -128,7 +131,8 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
         )
     uses = [use for use in _iter_volume_mounts(view) if use.mounted.key == key]
     is_chosen = volume.is_chosen or _must_record_choice(view, volume, old)
-    pinned = replace(volume, kept=True, is_chosen=is_chosen, slot=_find_owning_slot(old, node, uses), moved_to=None)
+    slot = 0 if has_sharing_replicas(view, key) else _find_owning_slot(old, node, uses)
+    pinned = replace(volume, kept=True, is_chosen=is_chosen, slot=slot, moved_to=None)
     ops: list[Op] = []
     if old is not None and old.id != pinned.id:
         ops.append(build_update_op(replace(old, kept=False, slot=0)))
@@ -284,7 +288,8 @@ def abandon_volume(view: StoreView, request: RemoveLocalVolumeRequest, now: floa
     # A failed restore would keep the tasks waiting. A running restore replaces the abandoned volume.
     job = find_restore_job(view.services.values(), get_volume_key(volume.held)) if volume.kept else None
     removed: tuple[Object, ...] = (volume, job) if job is not None and has_job_failed(view, job) else (volume,)
-    ops = (*map(build_remove_op, removed), *map(build_update_op, others), *map(build_update_op, orphaned))
+    records = record_abandoned_volume(view, get_volume_key(volume.held)) if volume.kept else ()
+    ops = (*map(build_remove_op, removed), *map(build_update_op, (*records, *others, *orphaned)))
     return RequestResult(ops=ops[:OPS_MAX], obj=volume)
 
 
@@ -380,6 +385,7 @@ def iter_tasks_on_other_copies(view: StoreView) -> Iterator[tuple[Service, Task,
             continue
         spec, mounted = use.service.spec, use.mounted
         follows = bool(task.slot) and volume_pins_slot(view, spec, mounted, pinned, task.slot)
+        follows = follows and find_separate_copy(view, use.service, pinned, task.slot) is None
         if follows or not (mounted.mount.read_only or get_volume_pin_setting(spec, mounted) is False):
             yield use.service, task, pinned, follows
 

@@ -37,7 +37,6 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.constraints import parse_constraint, satisfies_constraint
-from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.model.workloads.writers import identify_data, locate_database, map_written_data
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -82,10 +81,7 @@ def collect_volume_warnings(
         if is_global(spec) or not is_pinning_enabled(view) or not any(find_local_volume_mounts(spec.task)):
             notices |= dict.fromkeys(changes)
             continue
-        known: set[str] = set()
-        if service is not None:  # An update that replaces the tasks is what starts a second writer, so it warns again.
-            is_same = is_same_work(service.spec, spec)
-            known = set(_collect_spec_warnings(view, service.spec, service, with_second_writer=is_same))
+        known = set() if service is None else set(_collect_spec_warnings(view, service.spec, service))
         notices |= {fact: None for fact in _collect_spec_warnings(view, spec, service) if fact not in known}
         empty = dict(_empty_volume_notices(view, spec, service, get_unused))
         notices |= {each: None for each, volume in changes.items() if volume not in empty}
@@ -106,16 +102,14 @@ def _slots_to_check(spec: ServiceSpec) -> int:
 # -- notices about the effects of a service spec
 
 
-def _collect_spec_warnings(
-    view: StoreView, spec: ServiceSpec, service: Service | None, *, with_second_writer: bool = True
-) -> Iterator[str]:
+def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
     name, service_id = spec.annotations.name, "" if service is None else service.id
     auto_pinned = []
     for mounted in list_slot_volume_mounts(spec, service_id, 1):
         if is_volume_unpinned(view, spec, mounted):
-            yield from _unpinned_volume_warnings(view, spec, mounted, with_second_writer)
             continue
-        if spec.update.order is UpdateOrder.START_FIRST and not is_job(spec):
+        has_one_writer = mounted.is_slots_own or max_concurrent_tasks(spec) == 1
+        if spec.update.order is UpdateOrder.START_FIRST and has_one_writer and not is_job(spec):
             yield f"{name}: start-first acts as stop-first, because only one task at a time can write to {mounted.mount.source}"
         pinned = view.find_pinned_volume(mounted.key)
         copies = list_volume_copies(view, mounted.key) if pinned is None else [pinned]
@@ -134,27 +128,6 @@ def _collect_spec_warnings(
             "For a cache, set volume-keep=no on the mount"
         )
     yield from _unmet_constraint_notices(view, spec, service_id)
-
-
-def _unpinned_volume_warnings(
-    view: StoreView, spec: ServiceSpec, mounted: DataMount, with_second_writer: bool
-) -> Iterator[str]:
-    """Yield warnings for a volume that is unpinned because of the service's settings, not by the user's choice."""
-    if get_volume_pin_setting(spec, mounted) is not None:
-        return
-    name, volume, pinned = spec.annotations.name, mounted.mount.source, view.find_pinned_volume(mounted.key)
-    if max_concurrent_tasks(spec) == 1 or mounted.is_slots_own:
-        unpinned = "" if pinned else ", and tasks are not pinned to it"
-        if with_second_writer:
-            yield f"{name}: start-first lets two tasks write to {volume} concurrently{unpinned}: use stop-first for a database"
-    elif pinned is not None and (is_job(spec) or not pinned.slot):
-        yield f"all tasks of {name} use the same copy of {volume} concurrently, which corrupts a database"
-    elif pinned is not None:
-        yield (
-            f"only {name}.{pinned.slot} is pinned to {volume}: other tasks on its node use the same copy concurrently, "
-            "which corrupts a database, and tasks on other nodes use empty or outdated copies. "
-            f"For a replicated database, use {volume}-{{{{.Task.Slot}}}}"
-        )
 
 
 def _describe_volume(view: StoreView, mounted: DataMount, volume: LocalVolume | None) -> str:

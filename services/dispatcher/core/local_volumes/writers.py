@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
-from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
+from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned, max_concurrent_tasks
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object, Service
 from swarmbus.kit.model.specs import ServiceSpec
@@ -93,8 +94,8 @@ def check_one_writer(view: StoreView, service: Object | None) -> None:
                 f"if {name} replaces {other.name}, first run `swarmctl service rm {other.name}`, which keeps the data; "
                 f"otherwise, give {name} its own volume"
             )
-    is_stored = stored is not None and max_concurrent_tasks(stored.spec) > 1
-    if not is_stored and _has_replicas_on_same_files(server, is_new=stored is None):
+    is_stored = before is not None and _has_replicas_on_same_files(view, before, is_new=False)
+    if not is_stored and _has_replicas_on_same_files(view, server, is_new=stored is None):
         raise FailedPrecondition(
             f"the replicas of {name} would each run {files.engine} on {files.data}, which corrupts the "
             f"database: keep one replica, or add {{{{{SLOT}}}}} to the mount's source to give each replica its own data"
@@ -128,15 +129,21 @@ def list_conflicts(server: Server, writers: Writers) -> Iterator[Service]:
             yield other.service
 
 
-def _has_replicas_on_same_files(server: Server, *, is_new: bool) -> bool:
-    """Return whether several replicas would open the same files. Other engines lock their files, or serve as caches.
+def _has_replicas_on_same_files(view: StoreView, server: Server, *, is_new: bool) -> bool:
+    """Return whether several replicas would open the same files.
 
-    The replicas of a new service can each get their own copy on a node, which never starts a second one.
+    The replicas on a pinned volume always do. With a copy on each node, those of a new service can run apart, and a
+    node never starts a second PostgreSQL server. Other engines lock their files there, or serve as caches.
     """
     spec, files = server.service.spec, server.files
-    is_slots_own = SLOT in files.data.name or bool(files.other_slots)
-    is_apart = is_slots_own or (server.is_local and (is_new or spec.task.placement.max_replicas == 1))
-    return files.engine == POSTGRESQL and max_concurrent_tasks(spec) > 1 and not is_apart
+    if max_concurrent_tasks(spec) <= 1 or SLOT in files.data.name or files.other_slots:
+        return False
+    mount = map_written_data(spec)[files.data]
+    volumes = (each for each in list_slot_volume_mounts(spec, server.service.id, 1) if each.mount == mount)
+    if any(not is_volume_unpinned(view, spec, each) for each in volumes):
+        return files.is_certain or files.engine == POSTGRESQL
+    is_apart = server.is_local and (is_new or spec.task.placement.max_replicas == 1)
+    return files.engine == POSTGRESQL and not is_apart
 
 
 def list_sharing_warnings(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmbus.dispatcher.core.local_volumes.affinity import find_slot_pinned_volumes
+from swarmbus.dispatcher.core.local_volumes.affinity import is_tied_to_volume
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.index import reservable_resources
@@ -134,7 +134,7 @@ def _can_move(view: PlannerView, task: Task, condition: NodeCondition) -> bool:
     service, spec = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
     if service is None or spec is None or is_global(service.spec) or spec.task.copies is not None:
         return False
-    if task.status.state is TaskState.RUNNING or find_slot_pinned_volumes(view, service, task.slot, spec):
+    if task.status.state is TaskState.RUNNING or is_tied_to_volume(view, service, task.slot, spec):
         return False
     is_harmless_twice = not is_job(service.spec) and not spec.task.container.mounts
     if condition is NodeCondition.DISK_FULL:

@@ -24,7 +24,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.leases.stored import find_lease_holder
-from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node
+from swarmbus.dispatcher.core.local_volumes.affinity import is_tied_to_volume
 from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.orchestrator.global_mode import affects_placement
 from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
@@ -211,7 +211,7 @@ def _find_task_to_move(
         and not is_rebalancing(view, task.service_id, task.slot)
         and not _holds_lease(view, task)
         and task.slot not in scheduler.locate_databases(task.service_id)
-        and find_pinned_node(view, view.services[task.service_id], task.slot) is None
+        and not is_tied_to_volume(view, service := view.services[task.service_id], task.slot, service.spec)
         and all(each.mount.read_only for each in list_task_directories(view, task))
     ]
     return max(found, key=lambda task: (task.meta.created_at, task.id), default=None)

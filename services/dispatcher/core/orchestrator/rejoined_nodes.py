@@ -10,8 +10,8 @@ can take it, so the volume's creation time must then match the backup too.
 
 Invariant: a pin is handed over only to a copy that is known to be the current one. The volume may have been moved or
 restored after the backup, so the copy's node must not know of a newer copy, and no other node may have a copy that could
-be newer. A host without the former ID has also lost its records of newer copies, so every other former node must have a
-matching host too. In every other case, the tasks wait for an admin's decision.
+be newer. A host that was down at the time doesn't know that its copy was replaced, so every other host of the backup
+must have rejoined too (``local_volumes/restored_hosts.py``). In every other case, the tasks wait for an admin's decision.
 
 The loop's work queue has a single key.
 """
@@ -32,6 +32,11 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     relocate_volume,
 )
 from swarmbus.dispatcher.core.local_volumes.pinning import VOLUME_REPORT_S, VolumePinningLoop
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import (
+    find_hosts_record,
+    have_other_hosts_rejoined,
+    record_rejoined_hosts,
+)
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, with_desired_state
@@ -60,7 +65,7 @@ class _Host(NamedTuple):
 
 class RejoinLoop:
     name = "rejoined nodes"
-    tables = frozenset({Table.NODE, Table.LOCAL_VOLUME})
+    tables = frozenset({Table.NODE, Table.LOCAL_VOLUME, Table.RESOURCE})
 
     def __init__(self, pinning: VolumePinningLoop) -> None:
         self._pinning = pinning
@@ -70,14 +75,14 @@ class RejoinLoop:
         for nodes in iter_batches(view.nodes.values()):
             yield
             self._former.update({node.id: None for node in nodes if node.backed_up_at is not None})
-        return list(self.get_keys())
+        return [ALL] if self._former or find_hosts_record(view) else []
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         if isinstance(node := event.object, Node) and node.backed_up_at is not None:
             if event.new is None:
                 self._former.pop(node.id, None)
-            else:
-                self._former[node.id] = None
+                return (ALL,)
+            self._former[node.id] = None
         return self.get_keys()
 
     def get_keys(self) -> tuple[Key, ...]:
@@ -85,16 +90,21 @@ class RejoinLoop:
         return (ALL,) if self._former else ()
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        if not self._former:
+            record = find_hosts_record(view)
+            return ReconcilePlan(steps=[AtomicWriteStep(key=ALL, removes=(record,))] if record else [])
         if self._pinning.is_report_expected(view, now):
             return ReconcilePlan(wakes={ALL: now + VOLUME_REPORT_S})
         former = [view.nodes[node_id] for node_id in self._former]
-        hosts = _find_hosts(view, former, self._pinning.reports)
+        found = _find_hosts(view, former, self._pinning.reports)
+        hosts = {old: host for old, host in found.items() if _is_report_stored(view, host)}
+        if writes := record_rejoined_hosts(view, {old for old, host in hosts.items() if host.has_former_id}):
+            return ReconcilePlan(steps=[AtomicWriteStep(key=ALL, puts=writes)], wakes={ALL: now})
         steps = [*self._locate_unknown_volumes(view)]
-        have_all_joined = self._former.keys() <= {*hosts, UNKNOWN_NODE}
         for each in former:
             yield
             if each.id in hosts:
-                steps += self._hand_over_volumes(view, each, hosts[each.id], have_all_joined=have_all_joined)
+                steps += self._hand_over_volumes(view, each, hosts[each.id])
         if not steps:
             # Remove a former node only in a later pass, when nothing refers to it anymore.
             rejoined = {
@@ -105,14 +115,15 @@ class RejoinLoop:
             steps += _update_constraints(view, rejoined)
             if steps:
                 return ReconcilePlan(steps=steps, wakes={ALL: now})
+            # A new host can take a lost one's hostname. If the former node were removed before the restore has recorded
+            # the absent hosts, the lost one would count as rejoined.
+            has_pins = any(self._pinning.has_last_copy(view, each) for each in self._former)
             for old, host in hosts.items():
-                is_empty = not self._pinning.list_node_volumes(view, old)
-                steps += _hand_over_settings(view.nodes[old], host, removes=is_empty)
+                is_settled = not self._pinning.list_node_volumes(view, old) and (host.has_former_id or not has_pins)
+                steps += _hand_over_settings(view.nodes[old], host, removes=is_settled)
         return ReconcilePlan(steps=steps)
 
-    def _hand_over_volumes(
-        self, view: PlannerView, former: Node, host: _Host, *, have_all_joined: bool
-    ) -> Iterator[AtomicWriteStep]:
+    def _hand_over_volumes(self, view: PlannerView, former: Node, host: _Host) -> Iterator[AtomicWriteStep]:
         reported = {get_volume_key(each): each for each in host.report.volumes}
         for record in self._pinning.list_node_volumes(view, former.id):
             key = get_volume_key(record.held)
@@ -139,8 +150,8 @@ class RejoinLoop:
                 # on its old copy.
                 unknown = view.nodes.get(UNKNOWN_NODE) or build_unknown_node(former.backed_up_at or 0.0)
                 puts = (unknown, relocate_volume(view, record, UNKNOWN_NODE))
-            elif not (host.has_former_id or have_all_joined):
-                continue  # The host has lost its records, and the volume may have moved to one that hasn't joined.
+            elif not have_other_hosts_rejoined(view, former.id):
+                continue  # The volume may have been restored on one of them while this host was down.
             elif any(each.node_id != host.node.id for each in self._list_candidates(view, key)):
                 continue
             else:
@@ -151,14 +162,14 @@ class RejoinLoop:
     def _locate_unknown_volumes(self, view: PlannerView) -> Iterator[AtomicWriteStep]:
         """Pin a volume of unknown location to its only candidate, if that copy was in use at the time of the backup.
 
-        That requires the whole backup to be restored, and all of its hosts to have rejoined or been removed. Otherwise,
-        the volume may have moved to one of them after the backup.
+        That requires the whole backup to be restored, and all of its hosts to have rejoined. Otherwise, the
+        volume may have moved to one of them after the backup.
         """
         unknown = view.nodes.get(UNKNOWN_NODE)
         if unknown is None or unknown.backed_up_at is None:
             return
         records = self._pinning.list_node_volumes(view, unknown.id)
-        is_last = len(self._former) == 1 and bool(unknown.description.hostname)
+        is_last = bool(unknown.description.hostname) and have_other_hosts_rejoined(view, UNKNOWN_NODE)
         if not records:
             yield AtomicWriteStep(key=ALL, removes=(unknown,))
         for record in records:
@@ -194,6 +205,12 @@ class RejoinLoop:
             for each in self._list_joined_copies(view, key)
             if each.node_id not in reports or key not in reports[each.node_id].superseded
         ]
+
+
+def _is_report_stored(view: PlannerView, host: _Host) -> bool:
+    """Return whether the store has a host's copies. Until then, another copy could pass for the only one."""
+    keys = map(get_volume_key, host.report.volumes)
+    return all(build_local_volume_id(host.node.id, key) in view.local_volumes for key in keys)
 
 
 def _find_hosts(

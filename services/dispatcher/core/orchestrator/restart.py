@@ -29,8 +29,8 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import (
-    find_slot_pinned_volumes,
     is_pinning_setting_changed,
+    is_tied_to_volume,
     is_waiting_for_pinned_node,
     starts_first,
 )
@@ -61,7 +61,6 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_staged,
     is_task_active,
     may_have_started,
-    may_restart,
     needs_no_stop,
     next_restart_attempt,
     restart_delay,
@@ -294,10 +293,7 @@ def _can_start_replacement_first(view: PlannerView, service: Service, task: Task
         and bool(task.slot)
         and task.desired_state is task.status.state is TaskState.RUNNING
         and not is_node_lost(view, task.node_id)
-        and not any(
-            find_slot_pinned_volumes(view, service, task.slot, each) for each in (service.spec, template) if each
-        )
-        and may_restart(view, task, (), now)
+        and not any(is_tied_to_volume(view, service, task.slot, each) for each in (service.spec, template) if each)
     )
 
 

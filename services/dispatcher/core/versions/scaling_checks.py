@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks, volume_pins_slot
+from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned, max_concurrent_tasks, volume_pins_slot
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
@@ -48,10 +48,7 @@ def find_canary_volume_conflicts(view: StoreView, spec: ServiceSpec) -> Iterator
 
 
 def _iter_pinned_mount_sources(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """Yield the source of each mount whose volume is pinned and has a single writer.
-
-    A volume stays pinned even if the spec wouldn't pin it now, such as after scaling up or a change to start-first.
-    """
+    """Yield the source of each mount whose volume is pinned, or will be, and has a single writer."""
     if not spec.task.container.mounts:
         return
     service = view.find_service_by_name(spec.annotations.name)
@@ -59,9 +56,10 @@ def _iter_pinned_mount_sources(view: StoreView, spec: ServiceSpec) -> Iterator[s
     slots = {1, *(task.slot for task in (() if service is None else view.tasks_of_service(service.id).values()))}
     for mounted in (each for slot in slots for each in list_slot_volume_mounts(spec, service_id, slot)):
         volume = view.find_pinned_volume(mounted.key)
-        if volume is None or not volume_pins_slot(view, spec, mounted, volume, volume.slot):
-            continue
-        if volume.slot or mounted.is_slots_own or max_concurrent_tasks(spec) == 1:
+        has_one_writer = mounted.is_slots_own or max_concurrent_tasks(spec) == 1
+        if is_volume_unpinned(view, spec, mounted):  # One of the replicas that were spread can still have a pin.
+            has_one_writer = bool(volume and volume.slot and volume_pins_slot(view, spec, mounted, volume, volume.slot))
+        if has_one_writer:
             yield mounted.mount.source
 
 

@@ -42,7 +42,7 @@ _DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
 _EXAMPLES: Final = """\
 # For a website with HTTPS, deploy it and run:
 #     swarmctl app domain add www.example.org
-# For persistent data, remove start-first below and add:
+# For persistent data, add:
 #     volumes: ["data:/data"]
 # and at the end of this file:
 #     volumes: {data: {}}"""

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmbus.dispatcher.core.local_volumes.affinity import (
+    find_tasks_using_volume,
     is_pinning_enabled,
-    iter_local_volume_mounts,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.recovery.messages import BackupGap
 from swarmbus.features.volume_backups.core.status import format_volume_reference
-from swarmbus.kit.model.objects import LocalVolume, Service, get_stack_name
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
@@ -40,7 +40,6 @@ def list_gaps(view: StoreView) -> Iterator[BackupGap]:
             yield build_gap("container", service.name, text, remedy)
         elif not (is_system_service(service.spec) or belongs_to_command(service)):
             yield from filter(None, (_find_mount_gap(service, each) for each in service.spec.task.container.mounts))
-            yield from _find_other_copies(view, service)
             yield from _find_image_gap(service)
     yield from _find_unpinned_volumes(view)
     for volume in sorted(view.volumes.values(), key=lambda each: each.name):
@@ -77,23 +76,6 @@ def _find_mount_gap(service: Service, mount: Mount) -> BackupGap | None:
     return build_gap(kind, name, f"{subject} of service {service.name} is not backed up", remedy)
 
 
-def _find_other_copies(view: StoreView, service: Service) -> Iterator[BackupGap]:
-    """Yield the pinned volumes of which a service also uses a copy on another node."""
-    if not service.spec.task.container.mounts:
-        return
-    found: dict[VolumeKey, LocalVolume] = {}
-    for task in filter(is_task_running, view.tasks_of_service(service.id).values()):
-        template, node = view.spec(service.id, task.spec_version), task.node_id and view.nodes.get(task.node_id)
-        for mounted in iter_local_volume_mounts(task, template, node) if template and node else ():
-            if (pinned := view.find_pinned_volume(mounted.key)) is not None and pinned.node_id != task.node_id:
-                found[mounted.key] = pinned
-    for key, pinned in sorted(found.items()):
-        name, node_name = format_volume_reference(view, key), get_node_name(view, pinned.node_id)
-        text = f"volume {name} is backed up only from {node_name}, but service {service.name} also uses other copies"
-        command = swarmctl("service update --constraint-add", f"node.id=={pinned.node_id}", service.name)
-        yield build_gap("volume", name, text, suggest("to use only that copy, run ", command))
-
-
 def _find_image_gap(service: Service) -> Iterator[BackupGap]:
     image = service.spec.task.container.image
     if not image or get_store_key(image):
@@ -108,16 +90,25 @@ def _find_image_gap(service: Service) -> Iterator[BackupGap]:
 
 
 def _find_unpinned_volumes(view: StoreView) -> Iterator[BackupGap]:
+    """Yield the volumes with copies that aren't pinned. Next to a pinned copy, only those that are in use count."""
     system = {find_system_volume(each.spec) for each in view.services.values()}
     expiries = list(filter(None, map(parse_expiry_record, view.configs.values())))
     nodes: dict[VolumeKey, list[str]] = {}
     for volume in view.local_volumes.values():
         key = get_volume_key(volume.held)
         is_temporary = is_system_volume(volume, system) or any(each.includes_volume(key) for each in expiries)
-        if not (is_temporary or volume.missing or volume.moved_to or view.find_pinned_volume(key)):
+        if is_temporary or volume.missing or volume.moved_to or volume.kept:
+            continue
+        if view.find_pinned_volume(key) is None or any(find_tasks_using_volume(view, volume.node_id, key)):
             nodes.setdefault(key, []).append(get_node_name(view, volume.node_id))
     for key, names in sorted(nodes.items()):
         name = format_volume_reference(view, key)
+        if (pinned := view.find_pinned_volume(key)) is not None:
+            text = f"volume {name} is backed up only from {get_node_name(view, pinned.node_id)}, but other copies are in use"
+            yield build_gap(
+                "volume", name, text, suggest("to see which services use them, run ", swarmctl("volume ls"))
+            )
+            continue
         pin = swarmctl("volume pin", name, names[0] if len(names) == 1 else Placeholder("NODE"))
         first = () if is_pinning_enabled(view) else (swarmctl("cluster update --pin-volumes always"), " and ")
         text = f"volume {name} is not backed up, because it is not pinned to a node"

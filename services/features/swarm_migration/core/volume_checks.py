@@ -10,9 +10,7 @@ from collections.abc import Collection, Iterator
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.local_volumes.affinity import (
-    get_volume_pin_setting,
     is_volume_unpinned,
-    max_concurrent_tasks,
 )
 from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
@@ -21,8 +19,7 @@ from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, get_volume_key
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 
@@ -63,16 +60,43 @@ def check_volumes(
     is_active = stopped_slots is None and any(each.is_active for each in tasks)
     if not slots:
         yield from (_check_unused_volume(view, each) for each in list_slot_volume_mounts(spec, "", 1))
+    used_on: dict[VolumeKey, set[str]] = {}
+    for slot, node_id in slots:
+        for mounted in list_slot_volume_mounts(spec, "", slot):
+            used_on.setdefault(mounted.key, set()).add(hosts.get(node_id) or node_id)
     for slot, node_id in slots:
         host = hosts.get(node_id) or node_id
         for mounted in list_slot_volume_mounts(spec, "", slot):
             if templates.find_differing_fields(spec, mounted.mount):
                 continue  # The name that Docker Swarm used is unknown.
             is_writing = is_active and not mounted.mount.read_only
-            if not is_volume_unpinned(view, spec, mounted):
+            if is_volume_unpinned(view, spec, mounted):
+                if not mounted.mount.read_only:
+                    yield _check_unpinned_volume(mounted, host)
+            elif len(used_on[mounted.key]) == 1 or _find_pinned_host(view, mounted) == host:
                 yield from _check_pinned_volume(view, spec, mounted, host, is_writing=is_writing)
-            elif not mounted.mount.read_only:
-                yield _check_unpinned_volume(spec, mounted, host)
+            else:
+                yield _check_separate_copy(view, mounted, host, used_on[mounted.key])
+
+
+def _find_pinned_host(view: StoreView, mounted: DataMount) -> str:
+    pinned = view.find_pinned_volume(mounted.key)
+    node = None if pinned is None else view.nodes.get(pinned.node_id)
+    return "" if node is None else node.description.hostname
+
+
+def _check_separate_copy(view: StoreView, mounted: DataMount, host: str, hosts: set[str]) -> VolumeCheck:
+    """Check a volume that replicas use on several hosts. The user must choose one copy, or a copy for each node."""
+    volume, chosen = mounted.key.name, _find_pinned_host(view, mounted)
+    if chosen in hosts:
+        return VolumeCheck(
+            text=f"all replicas use the pinned copy of volume {volume} on {chosen}, not the one on {host}"
+        )
+    text = (
+        f"its replicas have separate copies of volume {volume} on {', '.join(sorted(hosts))}; to use one of them, run "
+        f"`swarmctl volume pin docker/{volume} NODE`. To keep a copy on each, add `volume-label={PIN_LABEL}=no` to the mount"
+    )
+    return VolumeCheck(text=text, rejects=True)
 
 
 def _list_copy_nodes(view: StoreView, mounted: DataMount) -> set[NodeId]:
@@ -132,15 +156,6 @@ def _check_pinned_volume(
         yield VolumeCheck(text=text, blocks=True)
 
 
-def _check_unpinned_volume(spec: ServiceSpec, mounted: DataMount, host: str) -> VolumeCheck:
+def _check_unpinned_volume(mounted: DataMount, host: str) -> VolumeCheck:
     used = f"Docker Swarm has volume {mounted.key.name} on host {host}"
-    has_one_writer = not is_global(spec) and (mounted.is_slots_own or max_concurrent_tasks(spec) <= 1)
-    if (
-        has_one_writer
-        and spec.update.order is UpdateOrder.START_FIRST
-        and get_volume_pin_setting(spec, mounted) is None
-    ):
-        command = f"docker service update --update-order stop-first {spec.annotations.name}"
-        text = f"{used}, and a start-first task would share it or start with an empty one; run `{command}`"
-        return VolumeCheck(text=text, rejects=True)
     return VolumeCheck(text=f"{used}; it is not pinned, so imported tasks share it or start with an empty one")

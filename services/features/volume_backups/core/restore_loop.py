@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_tasks_using_volume,
     get_or_build_copy,
+    has_sharing_replicas,
     is_on_former_node,
     mark_copy_old,
 )
@@ -106,6 +107,8 @@ class VolumeRestoreLoop(FilteredServiceLoop):
                 return  # The node that has just joined may have the volume.
             restored = get_or_build_copy(view, done.node_id, restore.volume)
             slot = pinned.slot if pinned else _read_owning_slot(job)
+            if has_sharing_replicas(view, restore.volume):
+                slot = 0
             restored = replace(restored, kept=True, slot=slot, missing=False, moved_to=None)
             lost = () if pinned is None or pinned.id == restored.id else (replace(pinned, kept=False, slot=0),)
             yield AtomicWriteStep(key=job.id, puts=(*lost, restored, _mark_applied(job, now)))

@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
+from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks, spreads_replicas
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, Snapshot, list_open_branches
 from swarmbus.features.volume_backups.core.cluster_jobs import (
     VOLUME_KIND,
@@ -97,12 +97,12 @@ async def list_volume_items(
 
 
 def _iter_mounted_volumes(services: Sequence[Service]) -> Iterator[VolumeKey]:
-    """Yield the volumes of the services' slots, except those that several tasks share, which aren't pinned."""
+    """Yield the volumes of the services' slots, except those of which each node has a copy."""
     for service in (each for each in services if each.spec.task.container.mounts):
         replicas = max_concurrent_tasks(service.spec)
         for slot in range(1, replicas + 1):
             for each in list_slot_volume_mounts(service.spec, service.id, slot):
-                is_single = replicas == 1 or each.is_slots_own
+                is_single = each.is_slots_own or not spreads_replicas(service.spec)
                 if is_single and get_requested_pinning(each.mount) is not False and is_volume_name(each.key.name):
                     yield each.key
 

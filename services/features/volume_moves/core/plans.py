@@ -67,7 +67,8 @@ def _iter_mounted_volumes(view: PlannerView, node_id: NodeId) -> Iterator[tuple[
         service, template = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
         if service and template and task.slot and template.task.copies is None and not task.status.state.terminal:
             for volume in find_slot_pinned_volumes(view, service, task.slot, template):
-                yield volume, service, task.slot
+                if volume.kept:
+                    yield volume, service, task.slot
 
 
 def plan_volume_move(view: PlannerView, request: VolumeMoveRequest) -> VolumeMovePlan:

@@ -1,0 +1,90 @@
+"""The record of the hosts that a restored cluster still expects, which may have the current data of any volume.
+
+``backup restore`` writes the record, and ``orchestrator/rejoined_nodes.py`` updates it. A recovery from a kit writes
+none, because it takes the data from backups and expects no host.
+
+Invariant: a host leaves the record only by rejoining with its former ID. Removing its former node doesn't show which
+volumes it had, so only a user can then vouch for the remaining copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.base.records import RecordKind
+from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Extension, Node, Object, Resource
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.state.view import StoreView
+
+_KEY: Final = "cluster"
+
+
+class RestoredHosts(Value, frozen=True, kw_only=True):
+    absent: tuple[NodeId, ...] = ()
+    """The former nodes whose hosts haven't rejoined, including those that were removed since."""
+    abandoned: tuple[VolumeKey, ...] = ()
+    """The volumes whose data a user has given up, so that no host is awaited for them."""
+
+
+_RECORDS: Final = RecordKind(RESTORED_HOSTS_KIND, "the hosts that haven't rejoined the restored cluster", RestoredHosts)
+
+
+def find_hosts_record(view: StoreView) -> Resource | None:
+    return _RECORDS.find(view, _KEY)
+
+
+def record_absent_hosts(
+    view: StoreView, former: set[NodeId], restored: Iterable[Object]
+) -> tuple[Extension | Resource, ...]:
+    """Return the writes that add former nodes to the record. ``restored`` can have that of an earlier restore."""
+    old = _RECORDS.read(view, _KEY) or RestoredHosts()
+    absent = former | set(old.absent)
+    for obj in restored:
+        if isinstance(obj, Resource) and _RECORDS.get_key(obj):
+            absent.update(msgspec.json.decode(obj.spec.payload, type=RestoredHosts).absent)
+    new = replace(old, absent=tuple(sorted(absent)))
+    return () if new == old else _RECORDS.build(view, _KEY, new)
+
+
+def record_rejoined_hosts(view: StoreView, nodes: set[NodeId]) -> tuple[Extension | Resource, ...]:
+    old = _RECORDS.read(view, _KEY)
+    if old is None or nodes.isdisjoint(old.absent):
+        return ()
+    return _RECORDS.build(view, _KEY, replace(old, absent=tuple(each for each in old.absent if each not in nodes)))
+
+
+def record_abandoned_volume(view: StoreView, key: VolumeKey) -> tuple[Extension | Resource, ...]:
+    old = _RECORDS.read(view, _KEY)
+    if old is None or not list_awaited_hosts(view, key):
+        return ()
+    return _RECORDS.build(view, _KEY, replace(old, abandoned=(*old.abandoned, key)))
+
+
+def have_other_hosts_rejoined(view: StoreView, former_id: NodeId) -> bool:
+    """Return whether every host of the backup has reported its volumes, except for one former node's."""
+    record = _RECORDS.read(view, _KEY)
+    return record is not None and all(each == former_id for each in record.absent)
+
+
+def has_host_rejoined(view: StoreView, former_id: NodeId) -> bool:
+    record = _RECORDS.read(view, _KEY)
+    return record is not None and former_id not in record.absent
+
+
+def list_awaited_hosts(view: StoreView, key: VolumeKey) -> list[Node]:
+    """Return the former nodes that a volume without a pin waits for. It may have been created there after the backup."""
+    record = _RECORDS.read(view, _KEY)
+    if record is None or key in record.abandoned:
+        return []
+    return [view.nodes[each] for each in record.absent if each in view.nodes]
+
+
+def describe_host_wait(key: VolumeKey) -> str:
+    return f"the hosts of the restored cluster to rejoin, because they may have its volume {key.name}"

@@ -1,0 +1,154 @@
+"""Tests that a named volume is one set of data, whatever the update order and the number of replicas."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
+from swarmbus.dispatcher.core.versions.scaling_checks import find_canary_volume_conflicts
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import CanaryStep, Placement, ReplicatedJob, SpreadPreference, UpdateConfig
+from swarmbus.kit.model.states import TaskState, UpdateOrder
+from swarmbus.kit.state.transaction import build_update_op
+from tests.support.simulated.convergence import MemorySwarm
+from tests.unit.dispatcher.test_local_volumes import pin
+from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, pinned_volume, spread, with_volume
+from tests.unit.volume_backups.test_volume_restores import complete, other_nodes, start_restore
+
+START_FIRST = UpdateConfig(order=UpdateOrder.START_FIRST)
+
+
+def copies(swarm):
+    return {each.node_id for each in swarm.state.local_volumes.values()}
+
+
+def slot_nodes(swarm):
+    return {task.slot: task.node_id for task in swarm.running("db")}
+
+
+def update_and_count(swarm, config=START_FIRST):
+    """Update the service, and return the fewest and the most tasks that ran at a time."""
+    swarm.set_image("db", "v2", config)
+    counts = set()
+    for _ in range(200):
+        swarm.settle(agents=False)
+        counts.add(len(swarm.running("db")))
+        swarm.settle_for(1)
+    assert set(swarm.images(swarm.running("db"))) == {"v2"}
+    return min(counts), max(counts)
+
+
+def upgraded_cluster(*, replicas=3, **fields):
+    """Return a cluster whose replicas have a copy on each node, and no pin, as version 0.5.0 left them."""
+    swarm = MemorySwarm(3)
+    swarm.set_orchestration(keep_volumes=False)
+    swarm.create_service(with_volume(replicas=replicas, **fields))
+    swarm.advance_time(5)
+    swarm.set_orchestration(keep_volumes=True)
+    swarm.become_leader()
+    swarm.advance_time(30)
+    return swarm
+
+
+@pytest.mark.parametrize("source", ["data", "data-{{.Task.Slot}}"])
+def test_start_first_update_stays_on_its_data_with_one_writer(source):
+    swarm = MemorySwarm(2)
+    swarm.create_service(with_volume(source=source, update=START_FIRST))
+    swarm.advance_time(5)
+    before = slot_nodes(swarm)
+    assert update_and_count(swarm)[1] == 1
+    assert (slot_nodes(swarm), copies(swarm)) == (before, {before[1]})
+
+
+@pytest.mark.parametrize("fields", [{"replicas": 4}, {"mode": ReplicatedJob(max_concurrent=3, total_completions=3)}])
+def test_concurrent_tasks_share_one_new_volume(fields):
+    swarm = MemorySwarm(3)
+    swarm.create_service(with_volume(**fields))
+    swarm.advance_time(30)
+    assert len(swarm.tasks("db")) >= 3
+    assert {task.node_id for task in swarm.tasks("db")} == copies(swarm) == {pinned_volume(swarm).node_id}
+
+
+def test_added_replicas_run_on_node_with_data_and_follow_its_restore():
+    swarm, node = a_database()
+    swarm.scale("db", 3)
+    swarm.advance_time(30)
+    assert (slot_nodes(swarm), copies(swarm)) == ({1: node, 2: node, 3: node}, {node})
+    swarm.lose_node(node)
+    swarm.advance_time(300)
+    target = other_nodes(node)[0]
+    complete(swarm, start_restore(swarm, node, target))
+    swarm.advance_time(120)
+    assert {task.slot for task in swarm.running("db") if task.node_id == target} == {1, 2, 3}
+
+
+@pytest.mark.parametrize(
+    "placement",
+    [
+        Placement(max_replicas=1),
+        Placement(anti_affinity=("db",)),
+        Placement(preferences=(SpreadPreference(descriptor="node.id"),)),
+    ],
+)
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_placement_gives_each_node_a_copy_only_if_it_has_replicas_to_spread(placement, replicas):
+    swarm = MemorySwarm(3)
+    swarm.create_service(spread(with_volume(replicas=replicas, update=START_FIRST), placement))
+    swarm.advance_time(30)
+    assert len(copies(swarm)) == len(swarm.running("db")) == replicas
+    assert (swarm.state.find_pinned_volume(DATA) is not None) == (replicas == 1)
+
+
+@pytest.mark.parametrize("has_pin", [False, True])
+def test_existing_copies_stay_in_use_until_user_pins_one(has_pin):
+    swarm = upgraded_cluster()
+    before = slot_nodes(swarm)
+    if has_pin:  # The service was scaled up from one replica.
+        swarm.write(build_update_op(replace(swarm.state.local_volumes[f"{before[1]}//data"], kept=True, slot=1)))
+    update_and_count(swarm)
+    for task in swarm.running("db"):
+        swarm.end_task(task, TaskState.FAILED)
+    swarm.advance_time(60)
+    assert slot_nodes(swarm) == before
+    drain(swarm, before[2])
+    assert 2 not in slot_nodes(swarm), "a replica must not switch to another copy"
+    drain(swarm, before[2], activate=True)
+    assert slot_nodes(swarm) == before
+    assert any("swarmctl volume pin data" in each.remedy for each in find_volume_problems(swarm.state))
+
+    pin(swarm, before[1])
+    swarm.set_image("db", "v3")
+    swarm.advance_time(200)
+    assert slot_nodes(swarm) == dict.fromkeys(before, before[1])
+    assert (len(copies(swarm)), find_volume_problems(swarm.state)) == (3, ())
+
+
+def test_only_copy_is_pinned_after_upgrade_without_restart():
+    swarm = upgraded_cluster(replicas=1, update=START_FIRST)
+    [task] = swarm.tasks("db")
+    assert pinned_volume(swarm).node_id == task.node_id
+
+
+@pytest.mark.parametrize(("replicas", "conflicts"), [(1, 1), (2, 0)])
+def test_canary_needs_replicas_that_share_volume(replicas, conflicts):
+    swarm, update = MemorySwarm(2), replace(START_FIRST, canary=(CanaryStep(percent=10, duration_s=5),))
+    spec = with_volume(replicas=replicas, update=update)
+    assert len(list(find_canary_volume_conflicts(swarm.state, spec))) == conflicts
+    swarm.create_service(with_volume(replicas=replicas))
+    swarm.advance_time(30)
+    assert len(list(find_canary_volume_conflicts(swarm.state, spec))) == conflicts
+
+
+@pytest.mark.parametrize("image", ["postgres:17", "redis:7"])
+def test_database_replicas_on_one_pinned_volume_are_rejected(image):
+    state, spec = MemorySwarm(3).state, with_volume(replicas=2)
+    mount = replace(spec.task.container.mounts[0], target="/data" if "redis" in image else "/var/lib/postgresql/data")
+    container = replace(spec.task.container, image=image, mounts=(mount,))
+    spec = replace(spec, task=replace(spec.task, driver="docker", container=container))
+    check_one_writer(state, Service(id=ServiceId("s"), spec=spread(spec)))
+    with pytest.raises(FailedPrecondition, match="the replicas of db would each run"):
+        check_one_writer(state, Service(id=ServiceId("s"), spec=spec))
