@@ -66,6 +66,7 @@ def test_upgrade_from_version_without_builtin_locale(old: DatabaseServer, new: D
     query = "select string_agg(upper(word), '' order by word) from t"
     assert old.query(query) == "BAÉ"
     old.configure(roles={"analyst": Role(access=Access.READ)})
+    old.query("create function earlier() returns int security definer return 1")
     old.query("create table hidden (); revoke all on hidden from swarmbus_read, swarmbus_write")
     reader = {"user": "analyst", "password": old.run_program("password", "analyst").decode().strip()}
     # This function belongs to the login, and not to the application's role.
@@ -82,6 +83,9 @@ def test_upgrade_from_version_without_builtin_locale(old: DatabaseServer, new: D
     assert new.start(UpgradeOrigin(data_volume="old", major_version=16)).query(query, **reader) == "BAÉ"
     assert b"permission denied" in new.connect("select lo_create(0)", **reader).stderr
     assert b"permission denied" in new.connect("table hidden", **reader).stderr
+    new.query("create function later() returns int security definer return 1")
+    for sql in ("select earlier()", "select later()"):
+        assert b"permission denied" in new.connect(sql, **reader).stderr
 
 
 def test_rejected_upgrade_leaves_volume_empty(old: DatabaseServer, new: DatabaseServer) -> None:

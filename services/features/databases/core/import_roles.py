@@ -25,7 +25,7 @@ from swarmbus.features.databases.core.dump_script import (
 )
 from swarmbus.features.databases.core.import_selection import Obstacle, format_names
 from swarmbus.features.databases.core.import_source import SourceCatalog, SourceRole
-from swarmbus.features.databases.core.logins import is_role_name
+from swarmbus.features.databases.core.logins import PUBLIC_GROUP, is_role_name
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, SUPERUSER
 
 _UNKNOWN_OWNER: Final = "owner"
@@ -36,6 +36,14 @@ _PROVIDER_ROLE: Final = re.compile(r"supabase_.*|rds_.*|rdsadmin|heroku_admin")
 _TABLE_GRANT: Final = re.compile(rb"GRANT (.*?) ON TABLE ")
 _READ: Final = re.compile(rb"\b(ALL|SELECT)\b")
 _WRITE: Final = re.compile(rb"\b(ALL|INSERT|UPDATE|DELETE)\b")
+
+
+def restore_public_grant(statement: Statement) -> Statement:
+    """Return an export's statement with PUBLIC in place of the group that has replaced it."""
+    suffix = f" TO {PUBLIC_GROUP};".encode()
+    if statement.kind is Kind.PRIVILEGE and statement.text.endswith(suffix):
+        return statement._replace(text=statement.text.removesuffix(suffix) + b" TO PUBLIC;")
+    return statement
 
 
 def is_internal_grant(statement: Statement) -> bool:

@@ -24,6 +24,11 @@ CONSOLE_LOGIN: Final = "swarmbus_console"
 """The login of ``db connect``, which acts as ``APP_ROLE`` and can use the reserved connections."""
 LOGIN_GROUP: Final = "swarmbus_login"
 """Its members can connect to the application's database. It has no privileges."""
+READ_GROUP: Final = "swarmbus_read"
+"""Unlike ``pg_read_all_data``, this group can't read the hashes of passwords."""
+WRITE_GROUP: Final = "swarmbus_write"
+PUBLIC_GROUP: Final = "swarmbus_public"
+"""Has every role but the readers, and replaces PUBLIC in the grants on functions that could write for a reader."""
 PASSWORD_LENGTHS: Final = {APP_ROLE: 48, SECOND_LOGIN: 51}
 """Stored services contain the second length."""
 ROLES_MAX: Final = 20

@@ -26,7 +26,7 @@ from swarmbus.features.databases.core.dump_script import (
     summarize_statement,
 )
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
-from swarmbus.features.databases.core.import_roles import RolePlan, is_internal_grant
+from swarmbus.features.databases.core.import_roles import RolePlan, is_internal_grant, restore_public_grant
 from swarmbus.features.databases.core.import_selection import Obstacle, Selection, format_names
 from swarmbus.features.databases.core.import_source import (
     SortOrder,
@@ -36,6 +36,7 @@ from swarmbus.features.databases.core.import_source import (
 )
 from swarmbus.features.databases.core.inheritance import UNLOGGED_TABLES
 from swarmbus.features.databases.core.server_tuning import READER_ROLE
+from swarmbus.features.databases.programs.server.configuration import lock_configuration
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
 from swarmbus.features.databases.programs.server.import_access import (
     UNDEFINED_STATES,
@@ -54,6 +55,9 @@ from swarmbus.features.databases.programs.server.import_staging import (
     replace_app_database,
     require_empty_database,
 )
+from swarmbus.features.databases.programs.server.postgres_admin import has_limited_roles
+from swarmbus.features.databases.programs.server.postgres_logins import grant_access
+from swarmbus.features.databases.programs.server.postgres_readers import restrict_readers
 from swarmbus.features.databases.programs.server.postgres_setup import (
     create_database,
     create_extension,
@@ -91,7 +95,12 @@ def import_database(task: ServerTask, locale: str, options: ImportOptions) -> Im
                 plan = _plan_import(task, source, sort_order, options)
                 _check_schema(task, plan)
                 result = _fill_staging(task, source, plan, extensions)
-            with Connection(task) as admin:
+            # The lock keeps a new role from getting an unprepared database.
+            with lock_configuration(task) as wanted, Connection(task) as admin:
+                if has_limited_roles(wanted.configuration):
+                    with Connection(task, STAGING_DATABASE) as staging:
+                        restrict_readers(staging)
+                        grant_access(staging)
                 replace_app_database(task, admin)
         finally:
             # If this fails, the server's next status check repeats it.
@@ -119,7 +128,9 @@ def _plan_import(task: ServerTask, source: Source, sort_order: SortOrder | None,
         elif not _is_data(statement):
             schema.append(statement)
     selection.read_schema(schema)
-    schema = [each for each in schema if not (selection.excludes(each) or is_internal_grant(each))]
+    schema = [
+        each for each in map(restore_public_grant, schema) if not (selection.excludes(each) or is_internal_grant(each))
+    ]
     creations = [each.text.decode(errors="replace") for each in schema if each.kind is Kind.CREATE_DATABASE]
     if len(creations) > 1:
         raise InvalidArgument("the dump has several databases; dump one database with pg_dump")

@@ -6,6 +6,7 @@ Invariant: a status has only numbers about sessions, because viewers can read it
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -28,6 +29,12 @@ from swarmbus.features.databases.programs.server.postgres_logins import (
     set_up_logins,
 )
 from swarmbus.features.databases.programs.server.postgres_process import RELOADED_SETTINGS, choose_settings
+from swarmbus.features.databases.programs.server.postgres_readers import (
+    has_triggers,
+    reassign_objects_of_readers,
+    restrict_readers,
+    wait_for_open_transactions,
+)
 from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, SUPERUSER, Access, Configuration, Engine
 from swarmbus.features.databases.task_contract import CONNECTIONS_FACT
@@ -97,8 +104,10 @@ def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) 
         for name in RELOADED_SETTINGS:
             if new.configuration.settings.get(name) not in {None, old.configuration.settings.get(name)}:
                 admin.execute(f"ALTER DATABASE {APP_DATABASE} RESET {name}")
-        _grant_access(task, new.configuration)
+        if has_limited_roles(new.configuration):
+            _restrict_readers(task, is_first=_has_reader(new.configuration) and not _has_reader(old.configuration))
         set_up_logins(task, admin, new)
+        _grant_access(task, new.configuration)
         for name, role in old.configuration.roles.items():
             if new.configuration.roles.get(name, role).salt != role.salt:
                 end_sessions(admin, name)
@@ -117,9 +126,38 @@ def _is_standby(admin: Connection) -> bool:
     return admin.fetch_value("SELECT pg_is_in_recovery()") == "t"
 
 
+def has_limited_roles(configuration: Configuration) -> bool:
+    return any(each.access is not Access.OWNER for each in configuration.roles.values())
+
+
+def _has_reader(configuration: Configuration) -> bool:
+    return any(each.access is Access.READ for each in configuration.roles.values())
+
+
+@contextmanager
+def _connect_to_app_database(task: ServerTask) -> Iterator[Connection]:
+    with Connection(task, APP_DATABASE, timeout_s=_TIMEOUT_S, is_local=True) as admin:
+        admin.execute("SET lock_timeout = '2s'")
+        yield admin
+
+
+def _restrict_readers(task: ServerTask, *, is_first: bool) -> None:
+    """Prepare the database before a role can log in."""
+    with _connect_to_app_database(task) as admin:
+        restrict_readers(admin)
+        if is_first:
+            wait_for_open_transactions(admin)
+            restrict_readers(admin)
+        grant_access(admin)
+
+
 def _grant_access(task: ServerTask, configuration: Configuration) -> None:
-    if any(each.access is not Access.OWNER for each in configuration.roles.values()):
-        with Connection(task, APP_DATABASE, timeout_s=_TIMEOUT_S, is_local=True) as admin:
+    if has_limited_roles(configuration):
+        with _connect_to_app_database(task) as admin:
+            # The data can come from an upgrade, or from a time without roles.
+            if not has_triggers(admin):
+                restrict_readers(admin)
+            reassign_objects_of_readers(admin)
             grant_access(admin)
 
 

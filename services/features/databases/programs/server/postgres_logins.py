@@ -15,26 +15,32 @@ import secrets
 from contextlib import suppress
 from typing import Final
 
-from swarmbus.features.databases.core.logins import CONSOLE_LOGIN, LOGIN_GROUP, SECOND_LOGIN, choose_login, is_role_name
+from swarmbus.features.databases.core.logins import (
+    CONSOLE_LOGIN,
+    LOGIN_GROUP,
+    READ_GROUP,
+    SECOND_LOGIN,
+    WRITE_GROUP,
+    choose_login,
+    is_role_name,
+)
 from swarmbus.features.databases.programs.server.configuration import (
     CONSOLE_PASSWORD_FILE,
     TaskConfiguration,
     derive_role_password,
 )
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
+from swarmbus.features.databases.programs.server.postgres_readers import WRITING_FUNCTIONS
 from swarmbus.features.databases.programs.server.task import ServerTask
-from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, Access
+from swarmbus.features.databases.records import APP_ROLE, Access
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 _SCRAM_ITERATIONS: Final = 4096
-_READERS: Final = "swarmbus_read"
-"""Unlike ``pg_read_all_data``, this group can't read the hashes of passwords."""
-_WRITERS: Final = "swarmbus_write"
-_GROUPS: Final = {Access.READ: _READERS, Access.WRITE: _WRITERS, Access.OWNER: APP_ROLE}
+_GROUPS: Final = {Access.READ: READ_GROUP, Access.WRITE: WRITE_GROUP, Access.OWNER: APP_ROLE}
 _LOGIN_IDS: Final = f"SELECT member FROM pg_auth_members WHERE roleid = to_regrole('{LOGIN_GROUP}')"
 _LOGINS: Final = f"""
 SELECT rolname, (SELECT min(roleid::regrole::text) FROM pg_auth_members
-    WHERE member = r.oid AND roleid::regrole::text IN ('{_READERS}', '{_WRITERS}', '{APP_ROLE}'))
+    WHERE member = r.oid AND roleid::regrole::text IN ('{READ_GROUP}', '{WRITE_GROUP}', '{APP_ROLE}'))
 FROM pg_roles r WHERE oid IN ({_LOGIN_IDS})
 """
 _COPY_SETTINGS: Final = f"""
@@ -50,58 +56,33 @@ UNION ALL SELECT format('INSERT INTO pg_db_role_setting VALUES (%s, %s, %L)', se
 FROM (TABLE wanted EXCEPT TABLE pg_db_role_setting) AS missing ORDER BY 1
 """
 """Copies rows, because ALTER ROLE would need each value's own quoting. PostgreSQL has accepted them for ``APP_ROLE``."""
-_MARK: Final = f"USAGE ON TYPES TO {_READERS}"
+_MARK: Final = f"USAGE ON TYPES TO {READ_GROUP}"
 """Every role has this privilege anyway. As an owner's default, it records that the owner's objects have their grants."""
 _NEW_OWNERS: Final = f"""
 SELECT oid::regrole FROM pg_roles WHERE pg_has_role('{APP_ROLE}', oid, 'MEMBER') AND rolname !~ '^pg_'
     AND (rolname = '{APP_ROLE}' OR oid IN (SELECT relowner FROM pg_class UNION SELECT nspowner FROM pg_namespace))
 EXCEPT SELECT defaclrole::regrole FROM pg_default_acl, aclexplode(defaclacl)
-WHERE defaclobjtype = 'T' AND grantee = '{_READERS}'::regrole
+WHERE defaclobjtype = 'T' AND grantee = '{READ_GROUP}'::regrole
 """
 """Omits the roles without objects, which a running import must be able to drop."""
 _DEFAULT_GRANTS: Final = (
-    f"USAGE ON SCHEMAS TO {_READERS}",
-    f"SELECT ON TABLES TO {_READERS}",
-    f"SELECT ON SEQUENCES TO {_READERS}",
-    f"INSERT, UPDATE, DELETE ON TABLES TO {_WRITERS}",
-    f"USAGE ON SEQUENCES TO {_WRITERS}",
+    f"USAGE ON SCHEMAS TO {READ_GROUP}",
+    f"SELECT ON TABLES TO {READ_GROUP}",
+    f"SELECT ON SEQUENCES TO {READ_GROUP}",
+    f"INSERT, UPDATE, DELETE ON TABLES TO {WRITE_GROUP}",
+    f"USAGE ON SEQUENCES TO {WRITE_GROUP}",
 )
-_WRITING_FUNCTIONS: Final = """
-pronamespace = 'pg_catalog'::regnamespace AND proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'pg_logical_emit_message')
-"""
 _MISSING_GRANTS: Final = f"""
 WITH new_owners AS ({_NEW_OWNERS}),
 state AS (SELECT '{APP_ROLE}'::regrole IN (TABLE new_owners) AS is_first),
-owners AS (SELECT oid FROM pg_roles WHERE pg_has_role('{APP_ROLE}', oid, 'MEMBER')),
-schemas AS (SELECT * FROM pg_namespace WHERE nspname !~ '^pg_(toast_)?temp'),
-others AS (
-    SELECT string_agg(quote_ident(rolname), ', ') AS names FROM pg_roles WHERE oid IN (TABLE owners) AND rolname !~ '^pg_'
-),
-acls (target, acl) AS (
-    SELECT 'ON DATABASE {APP_DATABASE}', coalesce(datacl, acldefault('d', datdba)) FROM pg_database
-    WHERE datname = '{APP_DATABASE}'
-    UNION ALL SELECT format('ON SCHEMA %I', nspname), nspacl FROM schemas
-    UNION ALL SELECT format('ON %s', oid::regclass), relacl FROM pg_class
-    WHERE relowner IN (TABLE owners) AND relpersistence <> 't' AND relacl IS NOT NULL
-    UNION ALL SELECT format('(%I) ON %s', attname, oid::regclass), attacl FROM pg_attribute JOIN pg_class ON oid = attrelid
-    WHERE relowner IN (TABLE owners) AND relpersistence <> 't' AND attacl IS NOT NULL AND NOT attisdropped
-)
-SELECT format('GRANT USAGE ON SCHEMA %I TO {_READERS}', nspname)
+schemas AS (SELECT * FROM pg_namespace WHERE nspname !~ '^pg_(toast_)?temp')
+SELECT format('GRANT USAGE ON SCHEMA %I TO {READ_GROUP}', nspname)
 FROM schemas, state WHERE nspowner IN (TABLE new_owners) OR (is_first AND nspowner = 'pg_database_owner'::regrole)
-UNION ALL SELECT format('GRANT SELECT ON %1$s TO {_READERS}; GRANT %2$s %1$s TO {_WRITERS}', oid::regclass,
+UNION ALL SELECT format('GRANT SELECT ON %1$s TO {READ_GROUP}; GRANT %2$s %1$s TO {WRITE_GROUP}', oid::regclass,
     CASE relkind WHEN 'S' THEN 'USAGE ON SEQUENCE' ELSE 'INSERT, UPDATE, DELETE ON' END)
 FROM pg_class WHERE relowner IN (TABLE new_owners) AND relkind IN ('r', 'p', 'v', 'm', 'S') AND relpersistence <> 't'
-UNION ALL SELECT format('REVOKE ALL ON ROUTINE %1$s FROM PUBLIC; GRANT ALL ON ROUTINE %1$s TO {_WRITERS}, %2$s',
-    oid::regprocedure, names)
-FROM pg_proc, others WHERE has_function_privilege('public', oid, 'EXECUTE') AND CASE WHEN prosecdef
-    THEN proowner IN (TABLE owners) AND pronamespace IN (SELECT oid FROM schemas)
-    ELSE {_WRITING_FUNCTIONS} END
-UNION ALL SELECT format('REVOKE %1$s %2$s FROM PUBLIC; GRANT %1$s %2$s TO %3$s%4$s', privilege_type, target, names,
-    CASE WHEN privilege_type IN ('INSERT', 'UPDATE', 'DELETE', 'USAGE', 'TEMPORARY') THEN ', {_WRITERS}' END)
-FROM acls, aclexplode(acl), others WHERE grantee = 0 AND privilege_type NOT IN ('SELECT', 'CONNECT')
-    AND NOT (privilege_type = 'USAGE' AND target LIKE 'ON SCHEMA %')
 """
-"""Also removes the ways in which every role can write. A privilege that the owner has revoked stays revoked."""
+"""A privilege that the owner has revoked stays revoked."""
 
 
 def build_password_clause(password: str) -> str:
@@ -138,12 +119,15 @@ def set_up_logins(task: ServerTask, admin: Connection, wanted: TaskConfiguration
     changed = [name for name in {**before, **groups} if before.get(name) != groups.get(name)]
     statements = ["SET LOCAL log_min_messages = error"]
     statements += (
-        f"CREATE ROLE {quote_name(x)}" for x in (LOGIN_GROUP, _READERS, _WRITERS, *groups) if x not in existing
+        f"CREATE ROLE {quote_name(x)}" for x in (LOGIN_GROUP, READ_GROUP, WRITE_GROUP, *groups) if x not in existing
     )
     for name in changed:
         statements += _build_access_statements(quote_name(name), groups.get(name))
     statements += (f"ALTER ROLE {quote_name(name)} {build_password_clause(x)}" for name, x in passwords.items())
-    statements += (f"GRANT {_READERS} TO {_WRITERS}", f"GRANT pg_use_reserved_connections TO {CONSOLE_LOGIN}")
+    statements += (
+        f"GRANT {READ_GROUP} TO {WRITE_GROUP}",
+        f"GRANT pg_use_reserved_connections TO {CONSOLE_LOGIN}",
+    )
     admin.execute(";".join(statements))
     copy_app_settings(admin)
     if not path.exists():
@@ -185,7 +169,6 @@ def copy_app_settings(admin: Connection) -> None:
 
 def grant_access(admin: Connection) -> None:
     """Give the groups their privileges on the present and future objects in the application's database."""
-    admin.execute("SET lock_timeout = '2s'")
     defaults = [f"ALTER DEFAULT PRIVILEGES FOR ROLE {each} GRANT" for each in admin.fetch_column(_NEW_OWNERS)]
     for default in defaults:
         admin.execute(";".join(f"{default} {each}" for each in _DEFAULT_GRANTS))
@@ -199,7 +182,7 @@ def prepare_roles_for_upgrade(admin: Connection) -> None:
 
     Also reset the grants on built-in functions, which fail if a signature has changed. The new server repeats them.
     """
-    admin.execute(f"UPDATE pg_proc SET proacl = NULL WHERE {_WRITING_FUNCTIONS}")
+    admin.execute(f"UPDATE pg_proc SET proacl = NULL WHERE {WRITING_FUNCTIONS}")
     for role in admin.fetch_column(
         "SELECT DISTINCT quote_ident(rolname) FROM pg_shdepend JOIN pg_roles r ON r.oid = refobjid "
         f"WHERE deptype = 'o' AND NOT rolsuper AND NOT pg_has_role('{APP_ROLE}', r.oid, 'MEMBER')"

@@ -1,0 +1,167 @@
+"""A role with the access ``read`` never writes, with the real PostgreSQL and without a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
+
+import pytest
+
+from swarmbus.features.databases.records import Access, Role
+from tests.support.components.database_server import APP_PASSWORD, PROGRAM, DatabaseServer
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+ROLES = {"analyst": Role(access=Access.READ), "editor": Role(access=Access.WRITE)}
+BODY = "language sql as 'delete from public.t returning 1'"
+WIPE = f"function wipe() returns int security definer {BODY}"
+RESET = """
+drop schema public cascade; create schema public; create table t (id serial); insert into t default values;
+"""
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[DatabaseServer]:
+    with DatabaseServer() as server:
+        server.create().configure(roles=ROLES)
+        yield server
+
+
+@pytest.fixture
+def server(shared: DatabaseServer) -> DatabaseServer:
+    shared.query(RESET)
+    return shared
+
+
+@pytest.fixture(scope="module")
+def reader(shared: DatabaseServer) -> dict[str, str]:
+    return fetch_login(shared, "analyst")
+
+
+@pytest.fixture(scope="module")
+def writer(shared: DatabaseServer) -> dict[str, str]:
+    return fetch_login(shared, "editor")
+
+
+def fetch_login(server: DatabaseServer, role: str) -> dict[str, str]:
+    return {"user": role, "password": server.run_program("password", role).decode().strip()}
+
+
+def is_denied(server: DatabaseServer, sql: str, login: dict[str, str]) -> bool:
+    return b"permission denied" in server.connect(f"set default_transaction_read_only = off; {sql}", **login).stderr
+
+
+CASES = {
+    "function": (f"create {WIPE}", "select wipe()"),
+    "alter": (f"create function wipe() returns int {BODY}; alter routine wipe security definer", "select wipe()"),
+    "replace": (f"create function wipe() returns int return 1; create or replace {WIPE}", "select wipe()"),
+    "regrant": (f"create {WIPE}; grant all on all functions in schema public to public", "select wipe()"),
+    "nested": (f"do $$ begin create {WIPE}; end $$", "select wipe()"),
+    "procedure": (f"create procedure wipe() security definer {BODY}", "call wipe()"),
+    "view": (f"create {WIPE}; create view v as select wipe()", "table v"),
+    "aggregate": (
+        f"create function step(int) returns int {BODY}; create aggregate wipe(*) (sfunc = step, stype = int, initcond = 0); "
+        "alter function step security definer",
+        "select wipe(*)",
+    ),
+    "table": ("grant all on t to public", "delete from t"),
+    "column": ("grant update (id) on t to public", "update t set id = 2"),
+    "rule": (
+        "create view v as select 1 n; create rule r as on insert to v do instead delete from t; grant all on v to public",
+        "insert into v values (1)",
+    ),
+    "sequence": ("grant all on t_id_seq to public", "select setval('t_id_seq', 9)"),
+    "defaults": (
+        "alter default privileges in schema public grant all on tables to public; create table u (n int)",
+        "insert into u values (1)",
+    ),
+    "schema": ("create schema s create table u (n int) grant all on u to public", "insert into s.u values (1)"),
+    "large object": ("select lo_create(7); grant all on large object 7 to public", "select lo_put(7, 0, 'x')"),
+    "temporary table": ("grant all on database app to public", "create temp table u ()"),
+}
+
+
+@pytest.mark.parametrize(("migration", "write"), CASES.values(), ids=CASES)
+def test_reader_cannot_write_right_after_migration(
+    server: DatabaseServer, reader: dict[str, str], writer: dict[str, str], migration: str, write: str
+) -> None:
+    server.query(migration)
+    assert is_denied(server, write, reader)
+    assert server.query("table t", **reader) == "1"
+    server.query(write, **writer)
+
+
+def test_revocation_from_public_applies_to_other_roles(server: DatabaseServer, writer: dict[str, str]) -> None:
+    server.query(f"create {WIPE}; revoke all on function wipe from swarmbus_read")
+    assert not is_denied(server, "select wipe()", writer)
+    server.query("revoke execute on function wipe from public")
+    assert is_denied(server, "select wipe()", writer)
+    server.query("grant all on function wipe to public, editor; revoke all on function wipe from public")
+    assert not is_denied(server, "select wipe()", writer)
+
+
+def test_reader_calls_function_that_has_its_own_privileges(server: DatabaseServer, reader: dict[str, str]) -> None:
+    server.query(
+        "create function f() returns int security definer return 1; alter function f security invoker; "
+        "create extension pg_trgm"
+    )
+    assert server.query("select f(), similarity('a', 'a')", **reader) == "1|1"
+
+
+def test_application_restores_its_own_dump(
+    server: DatabaseServer, reader: dict[str, str], writer: dict[str, str]
+) -> None:
+    server.query(f"create {WIPE}; create function private() returns int security definer return 1")
+    server.query("revoke all on function private from public")
+    target = ("-h", "127.0.0.1", "-p", str(server.port), "-U", "app", "-d", "app")
+    variables = {"PGPASSWORD": APP_PASSWORD}
+    dump = server.run(server.runtime / "bin/pg_dump", "-Fc", *target, variables=variables).stdout
+    options = ("--clean", "--if-exists", "--single-transaction")
+    restore = server.run(server.runtime / "bin/pg_restore", *options, *target, stdin=dump, variables=variables)
+    assert restore.returncode == 0, restore.stderr.decode()
+    assert is_denied(server, "select wipe()", reader)
+    assert is_denied(server, "select private()", writer)
+    assert server.query("select wipe()", **writer) == "1"
+
+
+def test_demoted_role_loses_its_objects(server: DatabaseServer) -> None:
+    server.configure(roles={**ROLES, "former": Role(access=Access.OWNER)})
+    former = fetch_login(server, "former")
+    server.query("set role none; create table own (n int); select lo_create(8)", **former)
+    server.configure(roles={**ROLES, "former": Role(access=Access.READ)})
+    assert is_denied(server, "insert into own values (1)", former)
+    assert is_denied(server, "select lo_unlink(8)", former)
+
+
+@pytest.mark.parametrize("is_url", [False, True])
+def test_imported_function_keeps_its_other_callers(server: DatabaseServer, is_url: bool) -> None:
+    server.query_as_superuser(
+        "drop role if exists web; create role web; comment on role web is 'swarmbus: imported'; grant web to app"
+    )
+    server.query(f"create {WIPE}; grant usage on schema public to web; grant select on t to web")
+    server.query_as_superuser("select lo_unlink(oid) from pg_largeobject_metadata")
+    url = f"postgres://app:{quote(APP_PASSWORD, safe='')}@127.0.0.1:{server.port}/app"
+    with DatabaseServer() as copy:
+        copy.create().configure(roles=ROLES)
+        reader = fetch_login(copy, "analyst")
+        copy.run_program("import", stdin=url.encode() if is_url else server.run_program("export", "custom"))
+        assert is_denied(copy, "select wipe()", reader)
+        assert copy.query("table t", **reader) == "1"
+        assert copy.query("set role web; select wipe()") == "1"
+        assert copy.query("select rolname from pg_roles where rolname ~ '^imported.*public'") == ""
+    server.query_as_superuser("drop owned by web")
+
+
+def test_first_reader_waits_for_running_migration() -> None:
+    with DatabaseServer() as server, ThreadPoolExecutor() as pool:
+        server.create().query(RESET)
+        with server.spawn(*PROGRAM, "sql", "-Atq") as migration:
+            migration.stdin.write(f"begin; create {WIPE}; select 1;\n".encode())
+            migration.stdin.flush()
+            migration.stdout.readline()
+            change = pool.submit(server.configure, roles=ROLES)
+            wait_until(lambda: change.done() or server.query("select 1 from pg_event_trigger"), "the triggers")
+            migration.communicate(b"commit;\n")
+        change.result()
+        assert is_denied(server, "select wipe()", fetch_login(server, "analyst"))
