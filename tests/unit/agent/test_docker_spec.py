@@ -25,6 +25,7 @@ from swarmbus.agent.drivers.docker.state import (
     parse_engine_timestamp,
 )
 from swarmbus.kit.model.ids import ConfigId
+from swarmbus.kit.model.networking.ingress import IngressConfig
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import (
     ConfigReference,
@@ -137,7 +138,7 @@ def test_every_supported_field_reaches_engine() -> None:
     assert config["Healthcheck"] == {"Test": ["CMD", "true"], **times}
     assert host["PortBindings"] == {
         "80/tcp": [{"HostIp": "10.0.0.1", "HostPort": ""}],
-        "53/udp": [{"HostIp": "10.0.0.1", "HostPort": "5353"}],
+        "53/udp": [{"HostIp": "", "HostPort": "5353"}],
     }
     assert (host["NanoCpus"], host["Memory"], host["MemoryReservation"]) == (500_000_000, 1 << 20, 1 << 19)
     assert (host["MemorySwap"], host["MemorySwappiness"]) == ((1 << 20) + (1 << 18), 10)
@@ -482,3 +483,17 @@ def test_log_options_without_log_driver_apply_only_when_default_driver_writes_fi
     found = config["HostConfig"].get("LogConfig")
     assert found == ({"Type": default_driver, "Config": options} if known else None)
     assert ("max-size" in ignored_log_options_note(bundle, engine)) is not known
+
+
+def test_every_host_mode_port_of_target_listens_on_all_addresses() -> None:
+    hosted = tuple(PortConfig(target_port=80, published_port=x, publish_mode=PublishMode.HOST) for x in (80, 81))
+    endpoint = EndpointSpec(ports=(*hosted, PortConfig(target_port=80, published_port=8080)))
+    bindings = config_of(bundle_of(ContainerSpec(), endpoint=endpoint))["HostConfig"]["PortBindings"]
+    assert bindings == {"80/tcp": [{"HostIp": "", "HostPort": "80"}, {"HostIp": "", "HostPort": "81"}]}
+
+
+def test_host_mode_port_with_address_option_does_not_listen_on_all_addresses() -> None:
+    ingress = IngressConfig(addresses=("10.0.0.1",))
+    port = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST, ingress=ingress)
+    bindings = config_of(bundle_of(ContainerSpec(), endpoint=EndpointSpec(ports=(port,))))["HostConfig"]["PortBindings"]
+    assert bindings == {"80/tcp": [{"HostIp": "10.0.0.1", "HostPort": "80"}]}

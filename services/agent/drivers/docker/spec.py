@@ -11,7 +11,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from swarmbus.agent.core.ports import PortNeed, substitute_ports_in_spec
+from swarmbus.agent.core.ports import substitute_ports_in_spec
 from swarmbus.agent.core.resources import build_resource_env_vars
 from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
@@ -26,8 +26,9 @@ from swarmbus.agent.drivers.task_files import (
     decode_secret_env_vars,
 )
 from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, to_engine_network_name
+from swarmbus.kit.model.networking.ingress import ANY_ADDRESSES
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, HealthCheck, Mount, Privileges, TaskSpec
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.runtime.host.resolver import render_resolv_conf
 
@@ -170,7 +171,7 @@ def build_container_config(
     """
     container = substitute_ports_in_spec(bundle.container, container_ports_by_name(bundle))
     devices = (*container.devices, *(device for device in bundle.devices if device not in container.devices))
-    ports = {format_port_and_protocol(need): need for need in bundle.ports}
+    bindings = _build_port_bindings(bundle, addr)
     config: Json = {
         "Image": container.image,
         "Entrypoint": list(container.command) or None,
@@ -187,9 +188,9 @@ def build_container_config(
         "User": container.user,
         "Tty": container.tty,
         "OpenStdin": container.open_stdin,
-        "ExposedPorts": {key: {} for key in ports},
+        "ExposedPorts": {key: {} for key in bindings},
         "HostConfig": {
-            **_build_host_config(bundle.spec.task, container, devices, get_primary_network(bundle), addr, ports),
+            **_build_host_config(bundle.spec.task, container, devices, get_primary_network(bundle), bindings),
             **_build_mounts_and_binds(container.mounts, {**files, **build_container_socket_mounts(bundle)}, engine.api),
             **_build_log_config(bundle, engine),
             **({} if bundle.overlay is None else {"Dns": list(bundle.overlay.name_servers)}),
@@ -240,13 +241,32 @@ def build_resolv_conf(bundle: TaskBundle, domains: Iterable[str]) -> str:
     return render_resolv_conf(bundle.overlay.name_servers, container.dns_search or domains, container.dns_options)
 
 
+def _build_port_bindings(bundle: TaskBundle, addr: str) -> dict[str, list[Json]]:
+    """Return the host ports of each container port.
+
+    A host-mode port listens on all addresses, as in Docker, unless it has the ``address`` option. A port that only the
+    gateways use listens on ``addr``, because a node without a firewall would expose it on every other address too.
+    """
+    limited = {each.target_port for each in bundle.spec.endpoint.ports if {*each.ingress.addresses} - {*ANY_ADDRESSES}}
+    hidden: dict[str, list[Json]] = {}
+    published: dict[str, dict[int, Json]] = {}
+    for need in bundle.ports:
+        key, number = format_port_and_protocol(need), str(need.fixed_port or "")
+        if need.publish_mode is PublishMode.HOST:
+            host = addr if need.target_port in limited else ""
+            published.setdefault(key, {})[need.fixed_port] = {"HostIp": host, "HostPort": number}
+        else:
+            hidden[key] = [{"HostIp": addr, "HostPort": number}]
+    # The gateways also use a host-mode port if it has the same target.
+    return hidden | {key: list(each.values()) for key, each in published.items()}
+
+
 def _build_host_config(
     task: TaskSpec,
     container: ContainerSpec,
     devices: tuple[str, ...],
     network: str,
-    addr: str,
-    ports: Mapping[str, PortNeed],
+    bindings: Mapping[str, list[Json]],
 ) -> Json:
     config: Json = {
         "NetworkMode": network,
@@ -267,10 +287,7 @@ def _build_host_config(
         **_build_resource_limits(task),
     }
     if network != "host":
-        config["PortBindings"] = {
-            key: [{"HostIp": addr, "HostPort": str(need.fixed_port) if need.fixed_port else ""}]
-            for key, need in ports.items()
-        }
+        config["PortBindings"] = bindings
     if container.init is not None:
         config["Init"] = container.init
     if container.pids_limit:

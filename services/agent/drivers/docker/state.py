@@ -20,6 +20,7 @@ from swarmbus.agent.drivers.api import Exit, Stats
 from swarmbus.agent.drivers.docker.image_rules import EngineImage, normalize_name
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.networking.engine_names import BUILD_LABEL
+from swarmbus.kit.model.networking.ingress import ANY_ADDRESSES
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.states import PublishMode
@@ -310,6 +311,11 @@ class InspectedContainer(msgspec.Struct, frozen=True):
     def ended(self) -> bool:
         return self.state.status in {"exited", "dead"}
 
+    def has_ports_on_other_address(self, addr: str) -> bool:
+        """Return whether the container was created with a host port on a specific address other than ``addr``."""
+        hosts = {each.ip for bindings in (self.host_config.ports or {}).values() for each in bindings or ()}
+        return bool(hosts - {"", addr, *ANY_ADDRESSES})
+
     @property
     def unhealthy(self) -> bool:
         return self.state.health is not None and self.state.health.status == "unhealthy"
@@ -375,7 +381,8 @@ def build_port_statuses(
         if host_network:
             number = need.target_port
         elif bindings:
-            number = int(bindings[0].port)
+            is_bound = any(each.port == str(need.fixed_port) for each in bindings)
+            number = need.fixed_port if is_bound else int(bindings[0].port)
         else:
             number = 0
         status = partial(PortStatus, name=need.name, target_port=need.target_port, protocol=need.protocol.value)

@@ -89,6 +89,9 @@ class DockerController:
         self._engine = engine
         self._bundle = bundle
         self._addr = context.addr
+        self._is_addr_known = context.is_addr_known
+        self._is_stranded = False
+        """Whether the container is stopped because its ports are on a former address of the node."""
         self._node_ports = context.ports
         self._host_ports: dict[PortNeed, ChosenPort] = {}
         self._credentials = context.credentials
@@ -308,6 +311,11 @@ class DockerController:
                     # the container is removed.
                     self._files.remove(self._bundle.id)
                     return end
+                # An engine can't change a container's ports, so only a new task can listen on the node's new address.
+                if self._is_addr_known and container.has_ports_on_other_address(self._addr):
+                    self._is_stranded = True
+                    await self.shutdown(self._bundle.container.stop_grace_period_s)
+                    continue
                 # A container's process shows that it stopped with its engine, if the agent can see that process. With
                 # live restore, the container exits only on its own, and the engine reports the exit code later.
                 if (info := self._engine.info) is not None and not info.live_restore and _has_process(container):
@@ -322,6 +330,8 @@ class DockerController:
 
     async def _get_exit(self, container: InspectedContainer) -> api.Exit:
         """Return a container's exit result. An application may exit with 0 when the engine stops it."""
+        if self._is_stranded:
+            return build_node_exit(ReasonCode.ADDRESS_CHANGED)
         end = exit_status(container)
         if not end.oom and await self._engine.has_restarted_since(end.finished_at):
             return build_node_exit(ReasonCode.ENGINE_STOPPED)

@@ -28,6 +28,8 @@ class ReasonCode(StrEnum):
     HOST_RESTARTED = "host-restarted"
     ENGINE_STOPPED = "engine-stopped"
     """The container was stopped by a stop or restart of the Docker engine."""
+    ADDRESS_CHANGED = "address-changed"
+    """The container was stopped because its ports were bound to a former address of its node."""
     NODE_CONDITION = "node-condition"
     """The task was moved before it ran, because its node has the condition ``subject``."""
     IMAGE_UNAVAILABLE = "image-unavailable"
@@ -44,6 +46,8 @@ class ReasonCode(StrEnum):
     """The volume ``subject`` is a host volume on the task's node, and an operator chose it."""
     DIRECTORY_MISSING = "directory-missing"
     """The task's node lacks the data of the bind mount ``detail``, which the service last used on the node ``subject``."""
+    DIRECTORY_LOST = "directory-lost"
+    """The source of the bind mount ``detail`` isn't the one that earlier tasks used on the same node."""
     PREEMPTED = "preempted"
     """The task was stopped to free resources for the service ``subject``."""
     IDLE = "idle"
@@ -81,7 +85,7 @@ class Reason(Value, frozen=True, kw_only=True):
     @property
     def is_caused_by_node(self) -> bool:
         """Whether the task's node stopped it, so that the exit is no failure of the application."""
-        return self.code in {ReasonCode.HOST_RESTARTED, ReasonCode.ENGINE_STOPPED}
+        return self.code in {ReasonCode.HOST_RESTARTED, ReasonCode.ENGINE_STOPPED, ReasonCode.ADDRESS_CHANGED}
 
 
 class UpdateReason(Value, frozen=True, kw_only=True):
@@ -117,6 +121,7 @@ _DESCRIPTIONS = {
     ReasonCode.NEVER_HEALTHY: "never healthy: {detail}",
     ReasonCode.HOST_RESTARTED: "the host was restarted, and its exit status is not known",
     ReasonCode.ENGINE_STOPPED: "the Docker engine was stopped or restarted",
+    ReasonCode.ADDRESS_CHANGED: "the node's address changed",
     ReasonCode.NODE_CONDITION: "moved because of node condition {subject}",
     ReasonCode.IMAGE_UNAVAILABLE: "cannot pull image {subject}: {detail}",
     ReasonCode.NO_SUITABLE_NODE: "no node can run it: {detail}",
@@ -125,6 +130,7 @@ _DESCRIPTIONS = {
     ReasonCode.VOLUME_IN_USE: "waiting for exclusive access to volume {subject}: {detail}; to fix: {remedy}",
     ReasonCode.HOST_VOLUME_DENIED: "volume {subject} gives access to the host, and an operator has changed the service",
     ReasonCode.DIRECTORY_MISSING: "this node lacks the data that the service had in {detail} on node {subject}",
+    ReasonCode.DIRECTORY_LOST: "bind source {detail} is missing or was replaced: its disk may not be mounted",
     ReasonCode.PREEMPTED: "preempted by service {subject}",
     ReasonCode.IDLE: "idle",
     ReasonCode.RUNS_AS_ROOT: "runs as root to reach a path in {detail}",
