@@ -45,9 +45,6 @@ def find_file_differences(file: StackFile) -> Iterator[str]:
     found = list(file.differences)
     if names := [each.annotations.name for each in file.services if each.depends_on]:
         found.append(f"depends_on delays the start of {', '.join(names)}; remove the key to start without waiting")
-    mounts = (mount for each in file.services for mount in each.task.container.mounts if mount.create_mountpoint)
-    if paths := sorted({each.source for each in mounts} - _ENGINE_SOCKETS):
-        found.append(f"a node creates {', '.join(paths)} if missing; use the long syntax to fail instead")
     if names := [each.name for each in file.networks if each.spec is not None and each.spec.attachable]:
         found.append(f"`docker run --network` can join {', '.join(names)} only through the swarmbus socket")
     return (f"unlike in Docker Swarm, {each}" for each in found)

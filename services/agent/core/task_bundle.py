@@ -132,7 +132,7 @@ class TaskBundle:
     overlay: JoinNetworksReply | None = None
     """How the task connects to its overlay networks, or None if it has none."""
     required_directories: Mapping[str, str] = field(default_factory=dict)
-    """The paths of the bind mounts that must already exist, each with the name of the node that last had the data."""
+    """The paths of the bind mounts that must already exist, each with the other node that has the data, if any."""
     task_socket: str = ""
     """The host path of the agent's socket for a task with a lease. Only the agent's user can reach it there.
 

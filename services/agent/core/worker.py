@@ -19,7 +19,7 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle, require_directories
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import SpecVersionId, TaskId, VolumeId, build_spec_version_id
@@ -188,7 +188,7 @@ class AssignmentTracker:
             raise MissingDependency(
                 f"the task is waiting for the manager to send its dependencies: {', '.join(missing)} not delivered yet"
             )
-        bundle = build_bundle(
+        return build_bundle(
             task,
             spec,
             node,
@@ -197,8 +197,6 @@ class AssignmentTracker:
             volume_paths=paths,
             networks=tuple(self._networks[target] for target in targets),
         )
-        assigned = self._assigned.get(task.id)
-        return require_directories(bundle, {} if assigned is None else assigned.required_directories)
 
     def _apply_dependencies(self, message: Assignments) -> None:
         if message.full:

@@ -11,7 +11,7 @@ from pathlib import Path
 def select_redirected(directories: Iterable[Path]) -> set[Path]:
     """Return the directories that are symbolic links or mount points."""
     candidates = set(directories)
-    mount_points = _read_mount_points() if candidates else set()
+    mount_points = read_mount_points() if candidates else set()
     return {
         each
         for each in candidates
@@ -19,7 +19,7 @@ def select_redirected(directories: Iterable[Path]) -> set[Path]:
     }
 
 
-def _read_mount_points() -> set[str]:
+def read_mount_points() -> set[str]:
     """Read the mount table, because a bind mount within one file system looks like an ordinary directory."""
     try:
         lines = Path("/proc/self/mountinfo").read_bytes().splitlines()

@@ -84,8 +84,9 @@ def should_create_bind_source(mount: Mount) -> bool:
 
 
 def build_missing_directory_error(path: str, node: str) -> Rejected:
-    """Return the error for a bind mount whose data the service last used on another node."""
-    return Rejected(format_reason(Reason(code=ReasonCode.DIRECTORY_MISSING, subject=node, detail=path)))
+    """Return the error for a bind mount that lacks its data. ``node`` last had the data, and is empty for this node."""
+    code = ReasonCode.DIRECTORY_MISSING if node else ReasonCode.DIRECTORY_LOST
+    return Rejected(format_reason(Reason(code=code, subject=node, detail=path)))
 
 
 def _create_bind_source(index: int, mount: Mount, set_owner: SetOwner) -> None:

@@ -3,8 +3,9 @@
 - A volume that an operator chose must not be a host volume (``dispatcher/core/permissions/operator_volumes.py``).
 - A bind mount whose data was last on another node must already exist (``dispatcher/core/local_volumes/bind_directories.py``). An
   unchanged directory that this node created for a task doesn't count. ``worker/created-directories.json`` lists those.
+- A bind mount that was used before must still have its data (``core/bind_sources.py``).
 
-Both rules are checked before a task is prepared, because an engine can already write to a mount then, and again before
+The rules are checked before a task is prepared, because an engine can already write to a mount then, and again before
 it starts.
 """
 
@@ -12,21 +13,26 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
+from swarmbus.agent.core.bind_sources import MISSING, SourceRecord, check_source
 from swarmbus.agent.core.task_bundle import NodeFacts, expand_bind_mounts
+from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_locks import NO_ASSIGNMENT_MESSAGE
 from swarmbus.agent.core.worker import AssignmentTracker
 from swarmbus.agent.drivers.api import Rejected, Temporary
 from swarmbus.agent.drivers.local_volumes import build_missing_directory_error, should_create_bind_source
+from swarmbus.agent.shell.bind_sources import SourceRecords, inspect_source
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.host_volumes import HostVolumeTracker
 from swarmbus.agent.shell.managed_task import ManagedTask
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.messages.session import AssignedTask
+from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
+from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_engine
@@ -108,6 +114,99 @@ class MountGate:
         self._node = node
         self._host_volumes = host_volumes
         self._created = CreatedDirectories(Path(node.volumes_dir).with_name("created-directories.json"))
+        self._sources = SourceRecords(Path(node.volumes_dir).with_name("bind-sources.json"))
+
+    def load(self, entries: Iterable[ManagedTask]) -> dict[str, bool]:
+        """Load the records, and add the paths of stored tasks that have run without one, as before an upgrade.
+
+        Returns those paths for ``adopt_sources``, each with whether a running task has it.
+        """
+        self._sources.load()
+        added: dict[str, bool] = {}
+        for entry in sorted(entries, key=lambda each: each.task.meta.created_at):
+            if entry.machine.handle is None and not entry.was_running:
+                continue
+            for path in self._list_sources(entry).values():
+                record = self._sources.get(path) or SourceRecord()
+                if record == SourceRecord():
+                    self._sources.put(path, SourceRecord(used_at=entry.task.meta.created_at))
+                if record.accepted is None:
+                    added[path] = added.get(path, False) or entry.was_running
+        return added
+
+    async def adopt_sources(self, paths: Mapping[str, bool]) -> None:
+        """Record the sources that evidently have the tasks' data. A network file system can block this indefinitely."""
+        await self._sources.save()
+        for path, is_in_use in paths.items():
+            found, record = await asyncio.to_thread(inspect_source, path), self._sources.get(path)
+            if found and found != MISSING and (found.entries or is_in_use) and record and record.accepted is None:
+                self._sources.put(path, SourceRecord(accepted=found))
+                await self._sources.save()
+
+    def list_required_directories(self, entry: ManagedTask) -> dict[str, str]:
+        """Return the sources that a task's driver must not create, each with the other node that has its data, if any."""
+        assigned = self._assignments().get_assignment(entry.task.id)
+        if assigned is None:
+            return {}
+        sources = self._list_sources(entry, assigned.unpinned_directories)
+        used = (source for source, path in sources.items() if self._find_record(assigned, source, path).is_used)
+        return dict.fromkeys(used, "") | assigned.required_directories
+
+    def _list_sources(self, entry: ManagedTask, unpinned: Collection[str] = ()) -> dict[str, str]:
+        """Return the paths of a task's bind mounts that can have data, by their sources in the spec."""
+        if not any(each.type is MountType.BIND for each in entry.spec.task.container.mounts):
+            return {}
+        with suppress(TemplateError):  # Such a task never starts.
+            binds = expand_bind_mounts(entry.task, entry.spec, self._node)
+            return {
+                source: os.path.normpath(mount.source)
+                for source, mount in binds.items()
+                if source not in unpinned and not source.endswith(".sock") and entry.task.id not in mount.source
+            }
+        return {}
+
+    def _find_record(self, assigned: AssignedTask, source: str, path: str) -> SourceRecord:
+        """Return a path's record. The leader's counts if the node has none, or if the data is on another node."""
+        record, used_at = self._sources.get(path), assigned.used_directories.get(source)
+        if record is None or (record == SourceRecord() and source in assigned.required_directories):
+            return SourceRecord(used_at=used_at)
+        if record.used_at is not None and used_at is not None:
+            return msgspec.structs.replace(record, used_at=min(record.used_at, used_at))
+        return record
+
+    async def _check_sources(self, entry: ManagedTask, assigned: AssignedTask) -> None:
+        """Raise Rejected if a bind mount's source isn't the one that earlier tasks used."""
+        errors: list[Rejected] = []
+        for source, path in self._list_sources(entry, assigned.unpinned_directories).items():
+            found, is_created = await asyncio.to_thread(inspect_source, path), await self._created.is_unchanged(path)
+            record = self._find_record(assigned, source, path)
+            # The agent may not see the files that an engine sees, so the engine reports a missing directory itself.
+            is_left_to_engine = entry.spec.task.driver not in WITHOUT_ENGINE and record.accepted is None
+            if found is None or (found == MISSING and record.is_used and is_left_to_engine):
+                continue
+            # A directory that was created for another mount doesn't replace the data.
+            is_substitute = is_created and record.accepted is not None and record.accepted.identity != found.identity
+            record = check_source(record, MISSING if is_substitute and record.is_used else found)
+            # Don't store the leader's record of one service, which would then apply to every service on this node.
+            if record.rejected is None or (self._sources.get(path) or SourceRecord()).is_used:
+                self._sources.put(path, record)
+            if record.rejected is not None:
+                errors.append(build_missing_directory_error(path, assigned.required_directories.get(source, "")))
+        await self._sources.save()
+        if errors:
+            raise errors[0]
+
+    async def _record_first_use(self, entry: ManagedTask, assigned: AssignedTask) -> None:
+        """Record the sources that a driver has just created, or that a started container has beyond the agent's view."""
+        for path in self._list_sources(entry, assigned.unpinned_directories).values():
+            if self._sources.get(path) != SourceRecord():
+                continue
+            found = await asyncio.to_thread(inspect_source, path)
+            if found is not None and found != MISSING:
+                self._sources.put(path, SourceRecord(accepted=found))
+            elif entry.machine.status.state is TaskState.STARTING:
+                self._sources.put(path, SourceRecord(used_at=entry.task.meta.created_at))
+        await self._sources.save()
 
     @asynccontextmanager
     async def admit(self, entry: ManagedTask) -> AsyncIterator[None]:
@@ -124,6 +223,7 @@ class MountGate:
             key = VolumeKey(engine=get_volume_engine(driver), name=name)
             if await self._host_volumes.is_host_volume(key, self._drivers.find(driver)):
                 raise Rejected(format_reason(Reason(code=ReasonCode.HOST_VOLUME_DENIED, subject=name)))
+        await self._check_sources(entry, assigned)
         binds = expand_bind_mounts(entry.task, entry.spec, self._node)
         for source, node in assigned.required_directories.items():
             path = binds[source].source
@@ -135,6 +235,7 @@ class MountGate:
         optional = (each for source, each in binds.items() if source not in assigned.required_directories)
         async with self._created.watch([each.source for each in optional if should_create_bind_source(each)]):
             yield
+        await self._record_first_use(entry, assigned)
 
 
 def _is_missing(path: str) -> bool:

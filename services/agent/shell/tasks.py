@@ -41,7 +41,7 @@ from swarmbus.agent.core.task import (
     TaskStateMachine,
     Unassigned,
 )
-from swarmbus.agent.core.task_bundle import NodeFacts, format_task_name, overlay_join_request
+from swarmbus.agent.core.task_bundle import NodeFacts, format_task_name, overlay_join_request, require_directories
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_inventory import mounted_volumes
 from swarmbus.agent.core.volume_locks import WritableLocation, get_writable_locations
@@ -157,8 +157,9 @@ class TaskRunner:
         await self._orphans.collect_from_drivers()
         self._worker = worker.AssignmentTracker((item.task, item.spec) for item in stored if not item.unassigned)
         self._owner.spawn("keeper", self._persistence.run())
-        for item in stored:
-            entry = self._add_task(item.task, item.spec, item.status, item.handle, self._orphans.pop(item.task.id))
+        entries = [self._add_task(x.task, x.spec, x.status, x.handle, self._orphans.pop(x.task.id)) for x in stored]
+        self._owner.spawn("bind sources", self._mount_gate.adopt_sources(self._mount_gate.load(entries)))
+        for item, entry in zip(stored, entries, strict=True):
             if item.unassigned:
                 self._dispatch_task_event(entry, Unassigned())
             elif has_rebooted and not entry.was_running and _is_stopped_by_reboot(item):
@@ -610,6 +611,8 @@ class TaskRunner:
                 else {},
                 partial=partial,
             )
+            if not partial:
+                bundle = require_directories(bundle, self._mount_gate.list_required_directories(entry))
             if not partial and (request := self._build_overlay_join_request(entry)) is not None:
                 bundle = replace(bundle, overlay=await self._overlay.join(request))
             if has_lease(entry.spec.task):

@@ -180,6 +180,10 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """The sources of the bind mounts that the node must not create, each with the node that last had the data."""
     login_ids: tuple[str, ...] = ()
     """The secrets with the stack's and the cluster's logins for the task's image, in the order in which to try them."""
+    used_directories: dict[str, float] = {}
+    """The sources of the bind mounts that the service has used on any node, each with the time of that use."""
+    unpinned_directories: tuple[str, ...] = ()
+    """The sources of the bind mounts that may lose their data. The task's spec can have an older setting."""
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):

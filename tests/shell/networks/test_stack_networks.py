@@ -199,7 +199,7 @@ networks: {default: {attachable: true}}
     assert main(plan) == 0
     output = capsys.readouterr().out
     needs_action = ("s_proxy mounts /var/run/docker.sock", "`x-ingress: {host: shop.example.org, path: /api}`")
-    minor = ("changes QUOTED;", "MODE keeps", "delays the start of s_web", "creates /srv/acme if", "join s_default")
+    minor = ("changes QUOTED;", "MODE keeps", "delays the start of s_web", "join s_default")
     assert [each for each in (*needs_action, *minor) if each not in output] == []
     assert output.count("unlike in Docker Swarm") == len(minor)
     assert "hidden" not in output

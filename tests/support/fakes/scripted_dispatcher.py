@@ -160,6 +160,8 @@ class ScriptedDispatcher:
     required_volumes: tuple[str, ...] = ()
     isolated_volumes: tuple[str, ...] = ()
     required_directories: tuple[str, ...] = ()
+    unpinned_directories: tuple[str, ...] = ()
+    used_directories: tuple[tuple[str, float], ...] = ()
 
     description_error: Exception | None = None
 
@@ -231,6 +233,8 @@ class ScriptedDispatcher:
             required_volumes=self.required_volumes,
             isolated_volumes=self.isolated_volumes,
             required_directories=dict.fromkeys(self.required_directories, "n0"),
+            used_directories=dict(self.used_directories),
+            unpinned_directories=self.unpinned_directories,
         )
 
     def assign(

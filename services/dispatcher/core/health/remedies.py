@@ -69,10 +69,17 @@ def suggest_registry_login(service: Service, task: Task | None) -> Remedy:
 
 def suggest_directory_fix(path: str, node: str) -> Remedy:
     """Return the remedy for a service that needs a node's directory. A task would start on a partial copy too."""
-    quoted = shlex.quote(path)
     return suggest(
         f"if {node} still has the data, let the service run there again. Or copy {path} to an available node, under "
-        f"a temporary name until the copy is complete. To start without the data, run ",
+        f"a temporary name until the copy is complete. ",
+        _suggest_start_without_data(path),
+    )
+
+
+def _suggest_start_without_data(path: str) -> Remedy:
+    quoted = shlex.quote(path)
+    return suggest(
+        "To start without the data, run ",
         host_script(f"mkdir -p {quoted} && touch {quoted}"),
         " on that node. For logs or a cache, set volume-pin=no,bind-create-src on the mount, or "
         "`bind: {x-pin: false, create_host_path: true}` in a stack file",
@@ -104,6 +111,9 @@ def suggest_exit_fix(service: Service, task: Task) -> Remedy:
         return suggest_memory_fix(service)
     if code is ReasonCode.DIRECTORY_MISSING:
         return suggest_directory_fix(reason.detail, reason.subject)
+    if code is ReasonCode.DIRECTORY_LOST:
+        advice = f"mount the disk that has {reason.detail} on the task's node, and the task starts automatically. "
+        return suggest(advice, _suggest_start_without_data(reason.detail))
     if code is ReasonCode.HOST_VOLUME_DENIED:
         return suggest(f"as an admin, mount another volume, or review {name}, remove it, and deploy it again")
     if task.status.state is TaskState.REJECTED:

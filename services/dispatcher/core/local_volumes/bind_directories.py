@@ -133,12 +133,17 @@ def _is_exclusive(service: Service, mount: Mount) -> bool:
     return SLOT in mount.source or max_concurrent_tasks(service.spec) <= 1
 
 
+def list_unpinned_sources(service: Service) -> tuple[str, ...]:
+    """Return the bind mounts that may lose their data. A change to this setting creates no new template."""
+    binds = (each for each in service.spec.task.container.mounts if each.type is MountType.BIND)
+    return tuple(each.source for each in binds if get_requested_pinning(each) is False)
+
+
 def _iter_slot_paths(service: Service, slot: int, template: ServiceSpec | SpecVersion) -> Iterator[tuple[Mount, str]]:
     """Yield a slot's bind mounts with their paths, except sockets, unpinned mounts, and paths that vary by node or task."""
     if template.task.driver == "fake":  # The fake driver ignores bind mounts.
         return
-    # A change to this setting creates no new template.
-    unpinned = {each.source for each in service.spec.task.container.mounts if get_requested_pinning(each) is False}
+    unpinned = list_unpinned_sources(service)
     for mount in template.task.container.mounts:
         if mount.type is MountType.BIND and not mount.source.endswith(".sock") and mount.source not in unpinned:
             expanded = expand_slot_path(mount.source, template, service.id, slot)

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.assignments import list_pinned_volumes, list_required_volumes
-from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
+from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories, list_unpinned_sources
 from swarmbus.dispatcher.core.permissions.image_logins import find_task_logins
 from swarmbus.dispatcher.core.permissions.operator_volumes import list_isolated_volumes
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
@@ -333,6 +333,7 @@ def _has_task_changed(sent: _SentTaskState, new: Task) -> bool:
 def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) -> AssignedTask:
     service = view.services.get(task.service_id)
     required = () if spec is None else list_required_volumes(view, task, spec)
+    directories = list_task_directories(view, task)
     return AssignedTask(
         task=task,
         stop_grace_period_s=_get_stop_grace_period_s(view, task),
@@ -345,11 +346,11 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         required_volumes=required,
         isolated_volumes=() if spec is None else list_isolated_volumes(view, spec),
         required_directories={
-            each.mount.source: each.use.node_name
-            for each in list_task_directories(view, task)
-            if each.use.node_id != task.node_id
+            each.mount.source: each.use.node_name for each in directories if each.use.node_id != task.node_id
         },
         login_ids=tuple(each.id for each in find_task_logins(view, task, spec)),
+        used_directories={each.mount.source: each.use.since for each in directories},
+        unpinned_directories=() if service is None else list_unpinned_sources(service),
     )
 
 

@@ -251,17 +251,17 @@ def may_restart(view: PlannerView, task: Task, siblings: Sequence[Task], now: fl
     if policy.condition is RestartCondition.NONE:
         # The condition applies to the application's own exits, but a job with this condition must never run twice.
         is_fault_of_node = was_stopped_by_node(task) or get_shutdown_reason(task).code is ReasonCode.NODE_CONDITION
-        return is_fault_of_node and not is_job_task(view, task)
+        return (is_fault_of_node or _lost_directory(task)) and not is_job_task(view, task)
     if task.status.state is TaskState.COMPLETE and (
         policy.condition is RestartCondition.ON_FAILURE or is_job_task(view, task)
     ):
         return False
     if policy.max_attempts == 0 or not exited_on_its_own(task):
         return True
-    if not is_job_task(view, task):  # The search for a node that has a directory uses no attempts.
-        if lacked_directory(task):
+    if not is_job_task(view, task):  # Searching or waiting for a directory uses no attempts.
+        if lacked_directory(task) or _lost_directory(task):
             return True
-        siblings = [other for other in siblings if not lacked_directory(other)]
+        siblings = [other for other in siblings if not lacked_directory(other) and not _lost_directory(other)]
     kind = (task.spec_version, task.job_iteration)
     before = [
         other
@@ -283,6 +283,11 @@ def exited_on_its_own(task: Task) -> bool:
 def lacked_directory(task: Task) -> bool:
     """Return whether a task never ran, because its node didn't have the data of a bind mount."""
     return bool(task.status.error) and get_status_reason(task.status).code is ReasonCode.DIRECTORY_MISSING
+
+
+def _lost_directory(task: Task) -> bool:
+    """Return whether a task never ran, because the data of a bind mount has disappeared from its node."""
+    return bool(task.status.error) and get_status_reason(task.status).code is ReasonCode.DIRECTORY_LOST
 
 
 def was_stopped_by_node(task: Task) -> bool:
