@@ -157,7 +157,7 @@ async def _start_rollback(
     context: Context, before: Service, *, restore_volumes: bool = False, drop_settings: bool = False
 ) -> Service:
     """Roll a service back, and warn if that changes its data, or keeps it instead."""
-    from swarmbus.kit.model.networking.port_protections import describe_kept_protections  # noqa: PLC0415 - slow to import
+    from swarmbus.kit.model.port_protections import describe_kept_protections  # noqa: PLC0415 - slow to import
     from swarmbus.kit.model.rollback_data import describe_rollback_data  # noqa: PLC0415 - slow to import
     from swarmbus.operations.current_data import fetch_current_data  # noqa: PLC0415
 

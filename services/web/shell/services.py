@@ -9,8 +9,8 @@ from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import AlreadyExists
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import build_spec_version_id
-from swarmbus.kit.model.networking.port_protections import describe_kept_protections, take_drop_label
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.port_protections import describe_kept_protections, take_drop_label
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.legacy_text import with_pin_option
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL

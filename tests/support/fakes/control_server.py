@@ -40,7 +40,6 @@ from swarmbus.kit.messages.method import USER, Call, Empty
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, ServiceMetrics
 from swarmbus.kit.messages.quotas import CHECK_QUOTAS, CheckQuotasReply
 from swarmbus.kit.model.ids import ClusterId, ExecId, NodeId, ServiceId, TaskId, build_spec_version_id
-from swarmbus.kit.model.networking.port_protections import build_removal_error, list_removed_protections
 from swarmbus.kit.model.objects import (
     Cluster,
     Endpoint,
@@ -56,6 +55,7 @@ from swarmbus.kit.model.objects import (
     Task,
     TaskStatus,
 )
+from swarmbus.kit.model.port_protections import build_removal_error, list_removed_protections
 from swarmbus.kit.model.security.users import decode_user
 from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState

@@ -45,7 +45,7 @@ CLIENT_SIDE = """access-log compress connections-max error-page hsts http-body-m
     http-response-timeout http2 idle-timeout rate rate-burst response-header"""
 FIELDS = """h2c proxy_to request_headers strip_prefix transparent http sni tls_auto tls_secret addresses allow
     basic_auth_secret forward_auth forward_auth_headers maintenance proxy_from trusted_proxies upgrades algorithm
-    sticky_cookie canary_header drain_s hosts local_first no_wake nodes paths plane redirect_from slow_start_s
+    public sticky_cookie canary_header drain_s hosts local_first no_wake nodes paths plane redirect_from slow_start_s
     weight_label access_log compress connections_max error_page_config hsts_s body_bytes_max head_bytes_max
     head_timeout_s answer_timeout_s http2 idle_timeout_s rate_per_s rate_burst response_headers slot task_socket"""
 BASE = {"path": "/api"}

@@ -37,8 +37,8 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
-from swarmbus.kit.model.networking.port_protections import build_removal_error, list_protections_lost_in_move
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.port_protections import build_removal_error, list_protections_lost_in_move
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL

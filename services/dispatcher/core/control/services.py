@@ -66,14 +66,14 @@ from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import has_policy_labels
-from swarmbus.kit.model.networking.port_protections import (
+from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
+from swarmbus.kit.model.port_protections import (
     DROP_FLAG,
     build_removal_error,
     describe_kept_protections,
     list_removed_protections,
 )
-from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
-from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.retained_objects import build_retained_error, check_label_change, is_retained
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem

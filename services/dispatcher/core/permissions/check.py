@@ -44,7 +44,6 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.secrets_configs import UpdateSecretRequest
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
-from swarmbus.kit.model.networking.port_protections import keep_protections
 from swarmbus.kit.model.objects import (
     Config,
     LocalVolume,
@@ -57,6 +56,7 @@ from swarmbus.kit.model.objects import (
     get_stack_name,
 )
 from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name, has_leader_label
+from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.claims import Claims

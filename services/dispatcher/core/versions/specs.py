@@ -11,8 +11,8 @@ from swarmbus.dispatcher.core.permissions.protection import has_restricted_volum
 from swarmbus.dispatcher.core.versions.replica_counts import carry_replica_count
 from swarmbus.kit.model.ids import ServiceId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import LABELS
-from swarmbus.kit.model.networking.port_protections import keep_protections
 from swarmbus.kit.model.objects import Service, SpecVersion
+from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.rollback_data import find_current_data, keep_current_data, list_gained_mounts
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState

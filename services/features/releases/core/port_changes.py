@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from swarmbus.kit.model.networking.ingress import effective_port
-from swarmbus.kit.model.networking.port_protections import list_changed_protections
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
+from swarmbus.kit.model.port_protections import list_changed_protections
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 
 

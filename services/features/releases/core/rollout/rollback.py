@@ -23,8 +23,8 @@ from swarmbus.features.releases.records import (
     is_same_deployment,
 )
 from swarmbus.kit.errors import DeadlineExceeded
-from swarmbus.kit.model.networking.port_protections import describe_kept_protections
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.port_protections import describe_kept_protections
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change, keep_current_data
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import FailureAction, MountType, UpdateState

@@ -12,7 +12,7 @@ from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.features.releases.workflows.planning.recovered_settings import list_lost_settings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.port_coverage import list_written_ports
-from swarmbus.kit.model.networking.port_protections import format_protections, list_changed_protections
+from swarmbus.kit.model.port_protections import format_protections, list_changed_protections
 from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec

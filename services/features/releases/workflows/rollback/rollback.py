@@ -39,8 +39,8 @@ from swarmbus.features.releases.workflows.stack.versions import (
 )
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.networking.port_protections import describe_kept_protections, keep_protections
 from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.port_protections import describe_kept_protections, keep_protections
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.registry_logins import find_repository_login, is_same_registry, with_login

@@ -22,8 +22,8 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.features.releases.workflows.rollout.steps import replace_spec, skip_canary
 from swarmbus.kit.errors import Conflict, SwarmError
-from swarmbus.kit.model.networking.port_protections import keep_protections
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.rollback_data import (
     describe_rollback_data,
     keep_current_data,
