@@ -236,6 +236,12 @@ def test_operator_cannot_create_tls_secret_referenced_by_service_requiring_admin
     assert "is read by service shop" in denial(create_secret("shop-tls"), site)
 
 
+@pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])
+def test_operator_can_list_own_service_for_discovery(user: User) -> None:
+    labels = {"swarmbus.discovery": "true", STACK_LABEL: "site"}
+    assert not denial(create(service("site_new", using(), labels)), user=user)
+
+
 def test_operator_cannot_remove_ingress_network() -> None:
     ingress = Network(id="n1", spec=NetworkSpec(annotations=named("ingress"), ingress=True))
     assert denial((networks.REMOVE_NETWORK, networks.RemoveNetworkRequest(network_id="ingress")), ingress)

@@ -23,6 +23,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking import engine_names
 from swarmbus.kit.model.networking.ingress import LABELS as INGRESS_PREFIX
+from swarmbus.kit.model.networking.route_costs import DISCOVERY_LABEL
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
@@ -135,6 +136,8 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     RELOADED_SECRET_LABEL: ON_SERVICES,
     ROUTE_TO_LABEL: ON_SERVICES,
+    # The label opens only the tasks of ports that admit every client anyway.
+    DISCOVERY_LABEL: ON_SERVICES,
     GENERATED_LABEL: ON_SERVICES,
     DOMAINS_LABEL: ON_SERVICES,
     PROXY_LABEL: ON_SERVICES,
