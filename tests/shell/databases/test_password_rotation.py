@@ -155,37 +155,42 @@ def test_server_is_not_configured_for_other_data_or_locale(change: dict) -> None
     cluster.operate(switch)
 
 
+def report_all_capabilities(cluster: Cluster) -> None:
+    for node in list(cluster.state.nodes.values()):
+        engine = replace(node.description.engine, plugins=tuple(NodeCapability))
+        cluster.write(build_update_op(replace(node, description=replace(node.description, engine=engine))))
+
+
 @pytest.mark.parametrize("change", [{"locale": "sv"}, {"settings": {"max_connections": "30"}}])
 def test_configuration_is_rejected_until_node_is_upgraded(change: dict) -> None:
     cluster, new = Cluster(), replace(DATABASE, **change)
     with pytest.raises(FailedPrecondition, match="later version of swarmbus on n1"):
         cluster.operate(lambda context: management.check_settings(context, new, None))
     cluster.operate(lambda context: management.check_settings(context, new, new))
-    node = cluster.state.nodes["n1"]
-    engine = replace(node.description.engine, plugins=tuple(NodeCapability))
-    cluster.write(build_update_op(replace(node, description=replace(node.description, engine=engine))))
+    report_all_capabilities(cluster)
     assert not list_outdated_nodes([_strip_node_details(cluster.state.nodes["n1"])]), "an operator sees it too"
     cluster.operate(lambda context: management.check_settings(context, new, None))
 
 
 @pytest.mark.parametrize(("locale", "stored"), [("en-US-u-ka-shifted", "en-US-u-ka-shifted"), ("{{x}}", "")])
-def test_import_stores_valid_locale_and_warns_of_outdated_node(
+def test_import_stores_valid_locale_and_rejects_outdated_node(
     monkeypatch: pytest.MonkeyPatch, locale: str, stored: str
 ) -> None:
     async def read_dump():
         yield b"dump"
 
     async def run(context: Context) -> None:
-        monkeypatch.setattr(context.output, "print_to_stderr", warnings.append)
         await transfer.import_database(context, "prod", read_dump())
 
     result = ImportResult(tables=(ImportedTable(name="t", rows=1),), locale=locale)
     monkeypatch.setattr(transfer, "_run_importer", AsyncMock(return_value=result))
-    cluster, warnings = Cluster(), []
+    cluster = Cluster()
     server = cluster.list_running()[1].id
+    with pytest.raises(FailedPrecondition, match="bypass row security"):
+        cluster.operate(run)
+    report_all_capabilities(cluster)
     cluster.operate(run)
     assert (definitions.read_database(cluster.server).locale, cluster.list_running()[1].id) == (stored, server)
-    assert "bypass row security" in warnings[0]
 
 
 def test_setting_is_stored_only_when_server_accepts_it() -> None:

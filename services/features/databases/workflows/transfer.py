@@ -123,11 +123,14 @@ async def import_database(
         if database.engine is not Engine.POSTGRES:
             raise FailedPrecondition(f"cannot import into {name}: only PostgreSQL supports imports")
         task = await lifecycle.find_server_task(context, database)
-        for node in list_outdated_nodes(each for each in await context.list_nodes() if each.id == task.node_id):
-            context.output.print_to_stderr(
-                f"warning: node {node} runs an earlier version, whose import omits roles and grants, and lets app bypass "
-                f"row security; to keep them, run `swarmctl node upgrade {node}`, and import into a new database"
+        if outdated := list_outdated_nodes(each for each in await context.list_nodes() if each.id == task.node_id):
+            node = outdated[0]
+            error = FailedPrecondition(
+                f"cannot import into {name}: node {node} runs an earlier version, whose import omits roles and grants, "
+                "and lets app bypass row security"
             )
+            error.add_note(f"run `swarmctl node upgrade {node}` first")
+            raise error
         first = await anext(source, b"")
         if not first:
             raise FailedPrecondition(f"cannot import into {name}: the input is empty")
