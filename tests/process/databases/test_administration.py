@@ -200,7 +200,11 @@ def test_valkey_reloads_settings_and_accepts_two_passwords_during_rotation() -> 
         server.configure(adopted_hash=hash_password(NEXT))
         assert list_accepted() == [NEXT]
         server.configure(APP_PASSWORD, next_password_hash=hash_password(APP_PASSWORD))
-        server.configure(adopted_hash=hash_password(APP_PASSWORD))
+        wait = (server.runtime / "bin/valkey-cli", "-p", str(server.port), "blpop", "jobs", str(scaled(10)))
+        with server.spawn(*wait, variables={"REDISCLI_AUTH": NEXT}) as client:
+            wait_until(lambda: b"blpop" in server.run_program("sessions"), "a session with the old password")
+            server.configure(adopted_hash=hash_password(APP_PASSWORD))
+            assert client.wait() != 0
         assert list_accepted() == [APP_PASSWORD]
         assert b"policy:noeviction" in server.run_program("sql", "info")
         with server.spawn(*PROGRAM, "sql", "blpop", "jobs", "60") as client:

@@ -29,7 +29,6 @@ from swarmbus.features.databases.core.server_tuning import (
 from swarmbus.features.databases.core.settings import VALKEY_DEFAULTS, select_valid_settings
 from swarmbus.features.databases.programs.server.configuration import (
     TaskConfiguration,
-    measure_rotation_s,
     read_configuration,
 )
 from swarmbus.features.databases.programs.server.process import ServerProcess
@@ -142,14 +141,16 @@ def _list_hashes(task: ServerTask, wanted: TaskConfiguration) -> list[str]:
 def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) -> None:
     _run_as_admin(task, "config", "set", *(each for pair in _choose_settings(new).items() for each in pair))
     hashes = _list_hashes(task, new)
+    # A session doesn't show which password it used, so a leaked one is locked out only if all sessions end.
+    ends_sessions = bool({*_list_hashes(task, old)} - {*hashes, old.configuration.next_password_hash})
     if new.configuration.next_password_hash:
         write_atomic(task.volume / _ROTATION_FILE, " ".join(hashes).encode())
     else:
         (task.volume / _ROTATION_FILE).unlink(missing_ok=True)
     for user in _APP_USERS:
         _run_as_admin(task, "acl", "setuser", user, "resetpass", *(f"#{each}" for each in hashes))
-        if new.password != old.password:
-            _run_as_admin(task, "client", "kill", "user", user, "maxage", str(measure_rotation_s(task)))
+        if ends_sessions:
+            _run_as_admin(task, "client", "kill", "user", user)
 
 
 def list_sessions(task: ServerTask) -> str:
