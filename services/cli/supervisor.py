@@ -44,7 +44,7 @@ from swarmbus.kit.runtime.text_files import read_input_line
 from swarmbus.spec.flags.checking_parser import CheckingParser
 from swarmbus.supervisor.config import OPTIONS, SECRETS, NodeSettings, parse_grace_period_s
 
-_EPILOG = f'You can also set each option as an environment variable {ENVIRONMENT_PREFIX}<NAME>, such as {ENVIRONMENT_PREFIX}STATE_DIR, or as\na key in a TOML settings file, such as state_dir = "/var/lib/swarmbus". Flags override the environment, which overrides the file.'
+_EPILOG = f'You can also set each option as an environment variable {ENVIRONMENT_PREFIX}<NAME>, such as {ENVIRONMENT_PREFIX}STATE_DIR, or as\na key in a TOML settings file, such as state_dir = "/var/lib/swarmbus". Flags override the environment, which overrides the file.\nA node remembers its options for later starts, except secrets and one-time actions. To remove one, pass an empty value.'
 
 RAFT_TOOL = "swarmbus.raft.tool"
 _GARBAGE_OBJECTS = 700
@@ -101,6 +101,8 @@ def run(given: Sequence[str]) -> int:
         code, reason = parsed.verb(parsed)
     except SwarmError as error:
         code, reason = exit_code_from_error(error), str(error)
+    except KeyboardInterrupt:
+        code, reason = ExitCode.CRASH, "interrupted"
     if reason:
         sys.stderr.write(f"supervisor: {reason}\n")
     return int(code)
@@ -119,7 +121,8 @@ def build_argument_parser() -> argparse.ArgumentParser:
     up = subcommands.add_parser(
         "up",
         help="run a node: create a cluster, join one, or restart the node in the state directory",
-        description="Run a node in the foreground until SIGINT or SIGTERM. A second signal forces it to exit.",
+        description="Run a node in the foreground until SIGINT or SIGTERM. A second signal forces it to exit. If the node "
+        "has a systemd unit, and you change none of its options, start that unit instead.",
         epilog=_EPILOG,
     )
     up.set_defaults(verb=_run_up_command)
@@ -146,7 +149,7 @@ def build_argument_parser() -> argparse.ArgumentParser:
         help="check this host for problems and suggest fixes",
         description="Check ports, addresses, clocks, disk, certificate, managers, and the container "
         "engine without changing "
-        "anything. The node doesn't have to be running. Use the same options as for `supervisor up`. Exits with "
+        "anything. The node doesn't have to be running. Exits with "
         "code 1 if there is a problem.",
         epilog=_EPILOG,
     )
@@ -224,7 +227,8 @@ def _add_setting_flag(parser: argparse.ArgumentParser, name: str) -> None:
 
 
 def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
-    from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files  # noqa: PLC0415 - the settings reader is slow to import
+    """Return a command's settings. Those of ``up`` and ``doctor`` include the options that the node remembers."""
+    from swarmbus.supervisor import settings_reader  # noqa: PLC0415 - the settings reader is slow to import
 
     flags = {
         name.removeprefix("set_"): tuple(value) if isinstance(value, list) else value
@@ -232,9 +236,12 @@ def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
         if name.startswith("set_") and value is not None
     }
     try:
-        settings = load_node_settings(flags, getattr(parsed, "settings_file", None))
+        if hasattr(parsed, "settings_file"):
+            settings = settings_reader.load_startup_settings(flags, parsed.settings_file)
+        else:
+            settings = settings_reader.load_node_settings(flags, None)
         file_secrets = [name for name in SECRETS if hasattr(parsed, f"set_{name}_file")]
-        settings = load_secret_files(settings, flags, file_secrets)
+        settings = settings_reader.load_secret_files(settings, flags, file_secrets)
         token = settings.join_token.get_secret_value()
         if token:
             parse_token(token)
@@ -249,6 +256,10 @@ def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
 def _load_startup_settings(parsed: argparse.Namespace) -> NodeSettings:
     settings = _load_node_settings(parsed)
     _print_warnings(find_ignored_settings(settings, {each.name for each in parsed.given.values()}))
+    if settings.launch.to_store is None and not settings.launch.unit:
+        _print_warnings(
+            ["the options differ from those of the node's systemd unit, so it runs outside the unit this time"]
+        )
     return settings
 
 
@@ -278,19 +289,29 @@ def _settings_for_teardown(parsed: argparse.Namespace) -> NodeSettings:
 
 
 def _run_up_command(parsed: argparse.Namespace) -> tuple[int, str]:
-    if not parsed.detach:
-        from swarmbus.supervisor.settings_subprocess import SettingsSubprocess  # noqa: PLC0415 - keeps --help fast
+    from swarmbus.supervisor.settings_subprocess import SettingsSubprocess  # noqa: PLC0415 - keeps --help fast
+    from swarmbus.supervisor.shell.unit_record import find_recorded_unit, is_started_by_unit  # noqa: PLC0415
 
-        return _run_node(SettingsSubprocess(partial(_load_startup_settings, parsed)).wait_for_settings)
-    if parsed.set_unlock_key_file or os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY_FILE"):
+    if parsed.detach and (parsed.set_unlock_key_file or os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY_FILE")):
         # Read the unlock key file now. An upgrade restarts the node with the same arguments and environment, and the
         # file may no longer exist by then.
         settings = _load_node_settings(parsed)
         secrets = {name: getattr(settings, name).get_secret_value() for name in SECRETS}
         reexec_without_secrets(secrets | {f"{name}_file": "" for name in SECRETS})
+    read_settings: Callable[[], NodeSettings] = partial(_load_startup_settings, parsed)
+    state_dir = parsed.set_state_dir or os.environ.get(f"{ENVIRONMENT_PREFIX}STATE_DIR") or OPTIONS["state_dir"].default
+    if not is_started_by_unit() and find_recorded_unit(Path(state_dir)):
+        from swarmbus.cli.node.unit import start_unit  # noqa: PLC0415 - only needed on a host with a unit
+
+        settings = SettingsSubprocess(read_settings).wait_for_settings()
+        if settings.launch.unit:
+            return start_unit(settings)
+        read_settings = partial(msgspec.structs.replace, settings)  # Standard input can be read only once.
+    if not parsed.detach:
+        return _run_node(SettingsSubprocess(read_settings).wait_for_settings)
     from swarmbus.cli.node.detached import run_detached  # noqa: PLC0415 - only needed for --detach
 
-    return run_detached(partial(_load_startup_settings, parsed), _run_node)
+    return run_detached(read_settings, _run_node)
 
 
 def _run_node(get_settings: Callable[[], NodeSettings]) -> tuple[int, str]:

@@ -33,12 +33,42 @@ Each has a corresponding ``_file`` setting, for reading the value from a file.
 LogFormat = Literal["auto", "text", "json", "journal"]
 
 
+class StoredOptions(Struct, frozen=True, kw_only=True):
+    """The options that a node remembers, by name, in the text form of environment variables."""
+
+    options: dict[str, str] = {}
+    """The options of manual starts."""
+    host_file: dict[str, str] = {}
+    """The options that came from the host's ``/etc/default/swarmbus``."""
+    unit: dict[str, str] = {}
+    """The other options that a systemd unit gave."""
+    settings_file: str = ""
+
+
+class Launch(Struct, frozen=True, kw_only=True):
+    """What ``settings_reader.load_startup_settings`` has determined about one start of a node."""
+
+    to_store: StoredOptions | None = None
+    """The options to remember, or None to leave the stored ones unchanged."""
+    remembered: tuple[str, ...] = ()
+    """The names of the options that apply although they weren't given."""
+    unit: str = ""
+    """The systemd unit that must run the node instead of this process."""
+    request: dict[str, str] = {}
+    """The options to pass to that unit for this start, other than secrets."""
+    is_requested: bool = False
+    """Whether this process runs in a unit because a user ran ``supervisor up``."""
+
+
 class NodeSettings(Struct, frozen=True, kw_only=True):
     """All startup settings of a node. ``load_node_settings`` builds and validates them."""
 
     state_dir: Annotated[Path, "directory for the node's identity, store, and tasks; each node needs its own"] = Path(
         "/var/lib/swarmbus"
     )
+    reset_options: Annotated[
+        bool, "discard the options that the node remembers from earlier starts, and use only the given ones"
+    ] = False
     join_token: Annotated[
         SecretString, "join token of the cluster to join, which also sets the node's role; requires --join-addr"
     ] = SecretString()
@@ -157,6 +187,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
     task_log_size: Annotated[str, "disk space for the logs of removed tasks on this node; 0 retains none"] = "1g"
     inside: dict[str, str] = {}
     """The advanced settings that the user set (``advanced_settings.py``), formatted for the child processes."""
+    launch: Launch = Launch()
 
     @property
     def effective_log_format(self) -> Format:
@@ -208,7 +239,11 @@ def _build_option_from_field(field: FieldInfo) -> Option:
     return Option(kind, field.default, description, next((each for each in more if isinstance(each, Meta)), None))
 
 
-OPTIONS = {field.name: _build_option_from_field(field) for field in fields(NodeSettings) if field.name != "inside"}
+OPTIONS = {
+    field.name: _build_option_from_field(field)
+    for field in fields(NodeSettings)
+    if field.name not in {"inside", "launch"}
+}
 
 
 def parse_grace_period_s(text: str, path: str) -> float:

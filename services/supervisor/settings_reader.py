@@ -5,13 +5,15 @@ settings of the node's processes. Importing the library costs half as much as ru
 imported only in short-lived processes or in a subprocess (``settings_subprocess.py``).
 
 Invariants: flags override the environment, which overrides the file, which overrides the defaults. All errors are
-reported together, by setting name, and never include a secret.
+reported together, by setting name, and never include a secret. Paths are absolute, because the node's processes run in
+another directory.
 """
 
 from __future__ import annotations
 
 import difflib
 import json
+import os
 import tomllib
 import unicodedata
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -29,6 +31,7 @@ from pydantic import (
     BeforeValidator,
     Field,
     PlainValidator,
+    TypeAdapter,
     ValidationError,
     ValidationInfo,
     create_model,
@@ -52,24 +55,112 @@ from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.syntax.value_parsing import parse_duration_s, parse_size_bytes
 from swarmbus.kit.model.validation.validate import validate_cluster_spec
 from swarmbus.kit.runtime.text_files import read_input_line, read_text
+from swarmbus.operations.provision import remote_install
 from swarmbus.supervisor.advanced_settings import ADVANCED_OPTIONS, format_value
 from swarmbus.supervisor.config import (
     OPTIONS,
     SECRETS,
     VALUE_CHARACTERS_MAX,
+    Launch,
     NodeSettings,
     Option,
+    StoredOptions,
     parse_grace_period_s,
 )
+from swarmbus.supervisor.core.options import ONE_TIME, UNIT_REQUEST, OptionSources, plan_options
+from swarmbus.supervisor.shell import unit_record
+from swarmbus.supervisor.shell.stored_options import load_options
 
 TRACING_PACKAGES = ("opentelemetry", "opentelemetry.sdk", "opentelemetry.exporter")
 STANDARD_INPUT = "-"
+_UNIX = "unix://"
+_PATH_SUFFIXES = ("_dir", "_file", "listen_control_api")
+"""How the names of the settings that are paths end."""
 
 ResultT = TypeVar("ResultT")
 
 
-def load_node_settings(flags: Mapping[str, object], settings_file: Path | None) -> NodeSettings:
-    """Return the settings from the flags, environment, and file. Raises InvalidArgument listing every error."""
+def load_startup_settings(flags: Mapping[str, object], settings_file: Path | None) -> NodeSettings:
+    """Return the settings for starting a node, with the options that it remembers. Raises InvalidArgument."""
+    request = unit_record.read_start_request()
+    configured = _read_model(flags, settings_file)
+    state_dir, is_unit = configured.state_dir, unit_record.is_started_by_unit()
+    names = [name for name in _ALL if name in flags or ENVIRONMENT_PREFIX + name.upper() in os.environ]
+    given = {name: "" if name in SECRETS else _format_option(name, getattr(configured, name)) for name in names}
+    is_complete = configured.reset_options or settings_file is not None
+    plan = plan_options(
+        OptionSources(
+            given=given,
+            settings_file=str(settings_file.absolute()) if settings_file else "",
+            stored=StoredOptions() if is_complete else load_options(state_dir),
+            host_file=_read_host_file(state_dir),
+            is_unit=is_unit,
+            requested_join_addr=(request or {}).get("join_addr", ""),
+            is_reset=configured.reset_options,
+            has_joined_cluster=NodeSettings(state_dir=state_dir).has_joined_cluster,
+        )
+    )
+    inherited = {name: text for name, text in plan.inherited.items() if name in _ALL}
+    file = Path(plan.to_store.settings_file) if plan.to_store.settings_file else None
+    if file and not settings_file and not file.is_file():
+        raise _make_settings_file_error(f"the node last used {file}: restore it, or start with --reset-options")
+    settings = load_node_settings({**inherited, **flags, "state_dir": state_dir, **(request or {})}, file)
+    unit = "" if is_unit else _find_enabled_unit(state_dir)
+    launch = Launch(
+        # The options of a start outside the node's unit apply to that start only.
+        to_store=None if unit else plan.to_store,
+        remembered=tuple(sorted(inherited)),
+        unit=unit if plan.is_unchanged else "",
+        request={name: text for name, text in given.items() if name in UNIT_REQUEST and name not in SECRETS},
+        is_requested=request is not None,
+    )
+    return replace(settings, launch=launch)
+
+
+def _find_enabled_unit(state_dir: Path) -> str:
+    unit = unit_record.find_recorded_unit(state_dir)
+    is_usable = unit and remote_install.has_systemd()
+    return unit if is_usable and not remote_install.run_and_get_error("systemctl", "is-enabled", unit) else ""
+
+
+def _read_host_file(state_dir: Path) -> dict[str, str] | None:
+    """Return the options that the node was installed with, or None if the host's file isn't about this node."""
+    try:
+        is_own = remote_install.get_state_dir({}).resolve() == state_dir.resolve()
+        variables = remote_install.read_settings() if is_own and remote_install.get_settings_file().exists() else None
+    except (OSError, RuntimeError):  # The user has no home directory, or can't read it.
+        return None
+    if variables is None:
+        return None
+    options = {name.removeprefix(ENVIRONMENT_PREFIX).lower(): text for name, text in variables.items()}
+    return {name: _normalize_option(name, text) for name, text in options.items() if name in _ALL}
+
+
+def _normalize_option(name: str, text: str) -> str:
+    """Return an option in the form that it has after parsing, so that equal values have equal texts."""
+    try:
+        value = TypeAdapter(_FIELDS[name][0]).validate_python(text) if name not in ONE_TIME else text
+    except ValidationError:  # The error is reported if the option applies.
+        return text
+    return _format_option(name, value)
+
+
+def _format_option(name: str, value: object) -> str:
+    return format_value(_make_absolute(name, value))
+
+
+def _make_absolute(name: str, value: Any) -> Any:
+    """Return a setting's value with absolute paths."""
+    if isinstance(value, tuple):
+        return tuple(_make_absolute(name, each) for each in value)
+    if not isinstance(value, str) or value in {"", STANDARD_INPUT, _UNIX}:
+        return value
+    if name.endswith(_PATH_SUFFIXES):
+        return str(Path(value).absolute())
+    return f"{_UNIX}{Path(value.removeprefix(_UNIX)).absolute()}" if value.startswith(_UNIX) else value
+
+
+def _read_model(flags: Mapping[str, object], settings_file: Path | None) -> Any:
     if settings_file is not None and not settings_file.is_file():
         raise _make_settings_file_error(f"file {settings_file} does not exist")
     model = (
@@ -78,12 +169,19 @@ def load_node_settings(flags: Mapping[str, object], settings_file: Path | None) 
         else type(_SettingsModel.__name__, (_SettingsModel,), {"model_config": {"toml_file": settings_file}})
     )
     try:
-        read = model(**flags)
+        return model(**flags)
     except ValidationError as error:
         raise InvalidArgument.of(tuple(map(_pydantic_error_to_problem, error.errors(include_url=False)))) from None
+
+
+def load_node_settings(flags: Mapping[str, object], settings_file: Path | None) -> NodeSettings:
+    """Return the settings from the flags, environment, and file. Raises InvalidArgument listing every error."""
+    read = _read_model(flags, settings_file)
     reject(_find_misplaced_credentials({name: getattr(read, name) for name in OPTIONS if name not in SECRETS}))
-    inside = {name: format_value(getattr(read, name)) for name in ADVANCED_OPTIONS if name in read.model_fields_set}
-    settings = NodeSettings(**{name: getattr(read, name) for name in OPTIONS}, inside=inside)
+    inside = {
+        name: _format_option(name, getattr(read, name)) for name in ADVANCED_OPTIONS if name in read.model_fields_set
+    }
+    settings = NodeSettings(**{name: _make_absolute(name, getattr(read, name)) for name in OPTIONS}, inside=inside)
     if settings.election_tick <= settings.heartbeat_tick:
         raise InvalidArgument.at("settings", "election_tick must be greater than heartbeat_tick")
     if (settings.join_token or settings.join_token_file) and not settings.join_addr:
@@ -128,7 +226,11 @@ def _read_secret_file(settings: NodeSettings, name: str, path: str) -> str:
         reason = "" if text.strip() else "is empty"
     except (OSError, UnicodeDecodeError) as error:
         text, reason = "", f"cannot be read: {getattr(error, 'strerror', None) or 'not a text file'}"
-    if reason and not (name == "join_token" and settings.has_joined_cluster):
+    # The token file is deleted after the join. If the node is missing, the supervisor reports that instead.
+    has_joined = settings.has_joined_cluster or (
+        unit_record.is_started_by_unit() and bool(unit_record.find_node_record(settings.state_dir))
+    )
+    if reason and not (name == "join_token" and has_joined):
         raise InvalidArgument.of((Problem(path=f"{name}_file", reason=reason, value=path[:VALUE_CHARACTERS_MAX]),))
     return clean_pasted_secret(text)
 
@@ -219,7 +321,9 @@ def _build_pydantic_field(name: str, option: Option) -> tuple[Any, Any]:
 
 
 def _split_values(delimiter: str, value: object) -> object:
-    """Split a string that has several values, either delimited or as a JSON list."""
+    """Split a string that has several values, either delimited or as a JSON list. Empty values are dropped."""
+    if isinstance(value, tuple):
+        return tuple(part for part in value if part != "")
     if not isinstance(value, str):
         return value
     if value.startswith("["):
@@ -273,7 +377,7 @@ def _check_address_pools(value: tuple[str, ...]) -> None:
 
 
 def _check_engine_address(value: str) -> None:
-    if not value.startswith("unix:///"):
+    if not value.startswith(("unix:///", "unix://.")):
         raise ValueError("must be a local socket: use unix:///path")
 
 

@@ -62,6 +62,8 @@ def _read_and_send(read: Callable[[], NodeSettings], write_pipe: int) -> None:
         send_settings(write_pipe, read())
     except InvalidArgument as error:
         send_settings(write_pipe, error)
+    except KeyboardInterrupt:  # The parent receives the signal too, and reports it.
+        pass
     except BaseException:  # noqa: BLE001 - the fork must exit here on any error
         traceback.print_exc()
     finally:

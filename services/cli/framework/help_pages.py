@@ -359,7 +359,10 @@ _CLUSTER_FLAG_GROUPS = (
     ("other", "json"),
 )
 _NODE_FLAG_GROUPS = (
-    ("this node", "detach settings-file state-dir hostname availability generic-node-resources log-level"),
+    (
+        "this node",
+        "detach settings-file reset-options state-dir hostname availability generic-node-resources log-level",
+    ),
     ("joining a cluster", "join-addr join-token join-token-file"),
     ("addresses and ports", "listen-remote-api advertise-remote-api listen-control-api mesh-port overlay-port"),
     ("creating a cluster", "default-addr-pool external-ca autolock force-new-cluster"),

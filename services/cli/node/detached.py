@@ -83,10 +83,27 @@ def run_detached(read_settings: GetSettings, run_node: Callable[[GetSettings], t
     if status is None:
         return _wait_for_exit_code(pid), _read_exit_reason_from_log(log, log_offset)
     if status.state == LOCKED:
-        unlock = f"supervisor unlock --state-dir {settings.state_dir}"
-        raise FailedPrecondition(f"the node is running but locked: run `{unlock}` to enter its key")
+        raise _make_locked_error(settings)
     print(f"node {status.node_id} is ready; its log is {log}")
     return ExitCode.OK, ""
+
+
+def wait_for_unit_node(settings: NodeSettings, pid: int, unit: str) -> str:
+    """Return the ID of a unit's node once it is ready, or an empty string if it exits. Raises as ``run_detached`` does."""
+    try:
+        status = asyncio.run(_wait_until_settled(settings.supervisor_socket, pid))
+    except TimeoutError as error:
+        raise DeadlineExceeded(
+            f"the node is not ready after {READY_WITHIN_S:.0f} s and is still starting{error}: see `journalctl -u {unit}`"
+        ) from None
+    if status is not None and status.state == LOCKED:
+        raise _make_locked_error(settings)
+    return status.node_id if status else ""
+
+
+def _make_locked_error(settings: NodeSettings) -> FailedPrecondition:
+    unlock = f"supervisor unlock --state-dir {settings.state_dir}"
+    return FailedPrecondition(f"the node is running but locked: run `{unlock}` to enter its key")
 
 
 def wait_ready_after_unlock(path: str, pid: int) -> tuple[int, str]:

@@ -25,7 +25,6 @@ def find_ignored_settings(settings: NodeSettings, flags: Container[str]) -> Iter
         ),
         (("--availability",), is_restart, "after the node has joined: use `swarmctl node update`"),
         (("--unlock-key", "--unlock-key-file"), not is_restart, "on a new node"),
-        (("--force-new-cluster",), not is_restart and not settings.join_addr, "on a new node"),
         (("--http-token-file",), not settings.listen_http, "without --listen-http"),
         (("--http-token-file",), has_tcp_listener and not has_plain_listener, "with HTTPS: sign in as a user"),
         (("--http-tls-dir",), not has_tcp_listener, "without --listen-http HOST:PORT"),

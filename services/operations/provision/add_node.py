@@ -73,6 +73,8 @@ class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
     ports_taken: list[int]
     diagnosis: Diagnosis = Diagnosis()
     is_state_missing: bool = False
+    node_record: str = ""
+    """The file that records that the host's systemd unit has had a node, if it exists."""
     """Whether the host's settings name a state directory of the user's choice, which has no node."""
     sudo_error: str = ""
     """The reason that a user other than root can't use sudo, if sudo is installed."""
@@ -120,9 +122,10 @@ def find_join_blocker(info: HostInfo, cluster_id: str) -> str:
             f"run this command with swarmbus {found.version} or newer"
         )
     if info.is_state_missing:
+        first = f"delete {info.node_record} on the host, and " if info.node_record else ""
         return (
-            f"the configured state directory {info.state_dir} contains no node: mount or restore it, or create a new "
-            f"node with `-- --state-dir {info.state_dir}`"
+            f"the configured state directory {info.state_dir} contains no node: mount or restore it, or {first}create "
+            f"a new node with `-- --state-dir {info.state_dir}`"
         )
     if info.is_taken and not info.is_node:
         return (

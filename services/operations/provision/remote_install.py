@@ -40,8 +40,12 @@ TOKEN = Path("/run/swarmbus-join.token")
 UNIT = "swarmbus.service"
 DROP_IN = Path(f"/etc/systemd/system/{UNIT}.d/delegate.conf")
 """A file that version 0.3.0 wrote. With it, systemd 258 and later can't restart a node that has native processes."""
+NODE_RECORD = DROP_IN.with_name("swarmbus-node.conf")
+"""The record that the unit has had a node, which the supervisor writes. The unit then never starts a new one."""
 LEFT_MARKER = "left-cluster"
 """The file in the state directory that prevents systemd from creating a cluster after ``supervisor leave``."""
+OPTIONS_FILE = "options.json"
+"""The file in the state directory with the options that the node remembers."""
 PROGRAMS = {
     "supervisor": ("swarmbus.cli.supervisor", "main"),
     "swarmctl": ("swarmbus.cli.swarmctl", "command"),
@@ -123,7 +127,7 @@ def write_settings(settings: dict[str, str]) -> None:
 
 def is_lasting_option(name: str) -> bool:
     """Return whether a variable is an option of the node that isn't a secret, and isn't meant for a single start."""
-    return bool(re.fullmatch(rf"{PREFIX}(?!JOIN_TOKEN|UNLOCK_KEY$|FORCE_NEW_CLUSTER)\w+", name))
+    return bool(re.fullmatch(rf"{PREFIX}(?!JOIN_TOKEN|UNLOCK_KEY$|FORCE_NEW_CLUSTER|RESET_OPTIONS)\w+", name))
 
 
 def get_state_dir(settings: dict[str, str]) -> Path:
@@ -151,7 +155,8 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
     program = install_dir() / "bin" / "supervisor"
     state = get_state_dir(settings)
     is_node, installed = has_node_identity(state), run_and_get_output(str(program), "--version")
-    is_expected = state != get_default_state_dir() and PREFIX + "STATE_DIR" not in settings
+    is_recorded = is_root() and NODE_RECORD.exists()
+    is_expected = is_recorded or (PREFIX + "STATE_DIR" in read_settings() and PREFIX + "STATE_DIR" not in settings)
     return {
         "system": describe_platform(sys.version_info[:2]),
         "is_python_suitable": is_python_suitable(),
@@ -162,6 +167,7 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
         "state_dir": str(state),
         "is_node": is_node,
         "is_state_missing": is_expected and not is_node and not (state / LEFT_MARKER).exists(),
+        "node_record": str(NODE_RECORD) if is_recorded else "",
         "unreached": {
             address: why for address in request["managers"] for why in [probe_manager_connection(address)] if why
         },
@@ -377,6 +383,11 @@ def start_node(request: dict[str, Any]) -> dict[str, Any]:
     by, stage = "", get_node_status(program, state).get("state")
     is_saved = get_settings_file().exists() and get_state_dir({}).resolve() == state.resolve()
     has_lost_options = not stage and has_node_identity(state) and not is_saved
+    if has_lost_options and (state / OPTIONS_FILE).exists():
+        has_lost_options = False
+        stored = json.loads((state / OPTIONS_FILE).read_text())
+        for name, text in {**stored["host_file"], **stored["options"]}.items():
+            settings.setdefault(PREFIX + name.upper(), text)
     if stage != "ready":
         by = "systemd" if has_systemd() else "itself"
         launch = start_with_systemd if by == "systemd" else start_detached
@@ -406,12 +417,17 @@ def start_detached(program: str, state: Path, settings: dict[str, str], token: s
             settings.setdefault(name, text)
     variables = {**os.environ, **settings, **({PREFIX + "JOIN_TOKEN_FILE": "-"} if token else {})}
     state.parent.mkdir(parents=True, exist_ok=True)
+    file = get_settings_file()
+    before = file.read_text() if file.exists() else None
+    if owns_file:
+        # Write the file first, so that the node doesn't remember its options after the user deletes them from it.
+        with suppress(OSError):  # The node runs anyway, and remembers the options itself.
+            write_settings(settings)
     why = run_and_get_error(program, "up", "--detach", env=variables, input=token + "\n")
     if why:
+        with suppress(OSError):  # The file wasn't written either.
+            file.unlink() if before is None else file.write_text(before)
         sys.exit(why)
-    if owns_file:
-        with suppress(OSError):  # The node runs anyway, and a later repair reports that the options are missing.
-            write_settings(settings)
 
 
 def quote_systemd_value(text: str) -> str:
@@ -430,8 +446,10 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
         TOKEN.unlink() if TOKEN.exists() else None
         with open(os.open(str(TOKEN), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(token + "\n")
-    if is_new:
-        (state / LEFT_MARKER).unlink() if (state / LEFT_MARKER).exists() else None
+    # The unit starts a new node only without these files. They are restored if that fails.
+    guards = {path: path.read_bytes() for path in (state / LEFT_MARKER, NODE_RECORD) if is_new and path.exists()}
+    for path in guards:
+        path.unlink()
     # With another state directory in its settings, the unit would create a new cluster.
     if is_new or before is None or get_state_dir({}).resolve() != state.resolve():
         write_settings(settings)
@@ -442,6 +460,8 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
         if why and is_new:
             run_command("systemctl", "disable", "--now", UNIT)
             SETTINGS.unlink() if before is None else SETTINGS.write_text(before)
+            for path, content in guards.items():
+                path.write_bytes(content)
         if why:
             sys.exit(why)
     finally:

@@ -22,6 +22,8 @@ from swarmbus.operations.provision.remote_install import (
     DROP_IN,
     INSTALL_DIR,
     LEFT_MARKER,
+    NODE_RECORD,
+    OPTIONS_FILE,
     PROGRAMS,
     SUPERVISOR,
     UNIT,
@@ -71,9 +73,14 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     if (state / ".lock").exists():  # Only a node's own directory has this file.
         if request["volumes"]:
             paths += [state / "worker"]
-        paths += [state.with_name(f"{state.name}.log"), state / "https.pem", state / "control.sock"]
+        paths += [
+            state.with_name(f"{state.name}.log"),
+            state / "https.pem",
+            state / "control.sock",
+            state / OPTIONS_FILE,
+        ]
     if is_root():
-        paths += [DROP_IN]
+        paths += [DROP_IN, NODE_RECORD]
     for path in (*paths, get_settings_file()):
         remove_path(path)
     for directory in (state / "worker" / "volumes", state / "worker", Path("/run/swarmbus"), DROP_IN.parent):

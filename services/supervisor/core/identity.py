@@ -53,8 +53,16 @@ NO_TOKEN = (
     "prints it on a manager. To create a new cluster, omit --join-addr"
 )
 LEFT_CLUSTER = (
-    "this host has left its cluster, so systemd doesn't create a new one: set the options to join a cluster, delete "
-    "{marker} to create one, or run `swarmctl uninstall`"
+    "this host has left its cluster, so systemd doesn't create a new one: set the options to join a cluster, run "
+    "`supervisor up --state-dir {state_dir}` to create one, or run `swarmctl uninstall`"
+)
+MISSING_NODE = (
+    "the state directory {state_dir} contains no node, although this host had one: mount or restore the directory, "
+    "and start the node again. If its data is permanently lost, delete {record} to start as a new node"
+)
+UNKNOWN_HISTORY = (
+    "the state directory {state_dir} contains no node: mount or restore it. This unit never starts a new node, because "
+    "it cannot record one in /etc/systemd/system: to create the node, run `supervisor up` once outside the unit"
 )
 MISSING_FILE_HINT = (
     "restore the missing file, or rename the state directory, which contains the volumes, and start again"
@@ -90,6 +98,36 @@ def choose_identity_source(found: ExistingStateFiles, *, token_digest: str, has_
     return RequireJoinTokenPlan() if has_join_addr else BootstrapClusterPlan()
 
 
+class NodeHistory(Struct, frozen=True, kw_only=True):
+    """What shows whether a state directory without a node is new, or has lost its node."""
+
+    state_dir: str
+    record: str = ""
+    """The path of the record, outside the state directory, that a systemd unit has had a node."""
+    has_left: bool = False
+    """Whether ``supervisor leave`` emptied the directory, which also proves that it is mounted."""
+    is_unattended: bool = False
+    """Whether systemd started the node, and not a user's ``supervisor up``."""
+    can_record: bool = True
+    """Whether an earlier start of this unit would have left a record."""
+
+
+def new_node_error(history: NodeHistory, *, has_token: bool, has_join_addr: bool) -> str:
+    """Return the reason that a directory without a node must not get a new one, or an empty string if it can.
+
+    A new node would hide the missing data: a manager would serve an empty cluster, and a worker would join without its
+    volumes. A token that a user passes is a request for a new node, but one in the unit's configuration isn't.
+    """
+    if history.has_left:
+        is_bootstrap = history.is_unattended and not has_token and not has_join_addr
+        return LEFT_CLUSTER.format(state_dir=history.state_dir) if is_bootstrap else ""
+    if history.record and (history.is_unattended or not has_token):
+        return MISSING_NODE.format(state_dir=history.state_dir, record=history.record)
+    if history.is_unattended and not history.can_record:
+        return UNKNOWN_HISTORY.format(state_dir=history.state_dir)
+    return ""
+
+
 def lost_store_error(found: ExistingStateFiles, *, is_manager: bool, knows_others: bool) -> str:
     """Return an error if this node is a manager that has lost its Raft store, or an empty string if it can start.
 
@@ -111,6 +149,11 @@ def force_new_cluster_error(plan: IdentityPlan, *, is_manager: bool) -> str:
     match plan:
         case JoinClusterPlan():
             return "--force-new-cluster requires an existing cluster in this state directory: omit it to join a cluster"
+        case BootstrapClusterPlan():
+            return (
+                "--force-new-cluster requires an existing cluster, but this state directory contains no node: check "
+                "--state-dir, and that the directory is mounted"
+            )
         case LoadIdentityPlan() if not is_manager:
             return "--force-new-cluster requires the state directory of a manager, but this node is a worker"
         case _:

@@ -49,7 +49,7 @@ class SocketStore:
             self._receiver.close()
             self._receiver = None
         for path, (listening, inode) in self._sockets.items():
-            if not self._systemd and _get_inode(path) == inode:
+            if not self._systemd and inode and _get_inode(path) == inode:
                 os.unlink(path)
             listening.close()
         self._sockets.clear()

@@ -4,6 +4,7 @@
   .lock             held by the running supervisor
   left-cluster             written by ``supervisor leave``, and removed by the next node
   state.json        0600   the known managers and the mesh port
+  options.json      0600   the options that the node remembers
   certificates/     0755   swarm-root-ca.crt, swarm-node.crt, swarm-node.key (0600)
   raft/             0700   the store of a manager
   metrics/          0700   the metrics history of a manager
@@ -27,6 +28,7 @@ from swarmbus.kit.runtime.files import FileLock, make_directory, write_atomic
 from swarmbus.kit.runtime.host.former_node_ids import FORMER_IDS, VOLUME_RECORDS, record_former_node_id
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
+from swarmbus.supervisor.shell.stored_options import OPTIONS_FILE
 
 DIRECTORIES = (("certificates", 0o755), ("raft", 0o700), ("worker", 0o700), ("run", 0o700))
 
@@ -129,6 +131,10 @@ class Layout:
     def raft_data_key_path(self) -> Path:
         return self._raft / "data.key"
 
+    def rearm_force_new_cluster(self) -> None:
+        """Remove the marker with which raft ignores a ``--force-new-cluster`` that a user has left in a configuration."""
+        (self._raft / "forced").unlink(missing_ok=True)
+
     def clear_store(self) -> None:
         """Empty ``raft/`` and remove ``metrics/``. A demoted node needs neither."""
         _delete_directory_contents(self._raft)
@@ -141,8 +147,8 @@ class Layout:
     def remove_node_state(self, former_id: NodeId | None = None) -> None:
         """Remove the node's state except for the data of volumes.
 
-        With ``former_id``, also leave the files by which a restored cluster recognizes this host, and the images
-        of stacks. Raises FailedPrecondition if the node is running.
+        With ``former_id``, also leave the files by which a restored cluster recognizes this host, the images
+        of stacks, and the node's options. Raises FailedPrecondition if the node is running.
         """
         with self._lock:
             worker, retained = self.state_dir / "worker", {VOLUMES}
@@ -153,6 +159,8 @@ class Layout:
             if former_id is not None:
                 record_former_node_id(worker, former_id)
                 retained |= {FORMER_IDS, VOLUME_RECORDS, "stack-images"}
+            else:
+                (self.state_dir / OPTIONS_FILE).unlink(missing_ok=True)
             for path in (
                 *worker.glob("*"),
                 self._raft,

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+from contextlib import suppress
 from enum import StrEnum
 
 from msgspec.structs import replace
@@ -36,19 +37,20 @@ from swarmbus.kit.runtime.log import Log, set_node
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.supervisor import release_snapshot
-from swarmbus.supervisor.config import NodeSettings
+from swarmbus.supervisor.config import NodeSettings, StoredOptions
 from swarmbus.supervisor.core.identity import (
-    LEFT_CLUSTER,
     NO_TOKEN,
     BootstrapClusterPlan,
     IdentityPlan,
     JoinClusterPlan,
     LoadIdentityPlan,
+    NodeHistory,
     RejectStartupPlan,
     RequireJoinTokenPlan,
     choose_identity_source,
     force_new_cluster_error,
     lost_store_error,
+    new_node_error,
 )
 from swarmbus.supervisor.core.plan import (
     MANAGER_STOP_STAGES,
@@ -59,7 +61,7 @@ from swarmbus.supervisor.core.plan import (
 )
 from swarmbus.supervisor.core.shutdown_notice import build_shutdown_notice
 from swarmbus.supervisor.core.startup_status import ITS_ADDRESS, describe_startup_wait
-from swarmbus.supervisor.shell import addresses
+from swarmbus.supervisor.shell import addresses, unit_record
 from swarmbus.supervisor.shell.api import SupervisorApi
 from swarmbus.supervisor.shell.autolock import ManagerAutolock
 from swarmbus.supervisor.shell.certificate import CertificateRenewer
@@ -76,6 +78,7 @@ from swarmbus.supervisor.shell.layout import Layout
 from swarmbus.supervisor.shell.metrics_server import MetricsServer
 from swarmbus.supervisor.shell.node_facts import NodeFacts, build_bootstrap_options, get_certificate_role
 from swarmbus.supervisor.shell.orphans import ChildProcessFileLock
+from swarmbus.supervisor.shell.stored_options import load_options, save_options
 from swarmbus.supervisor.shell.systemd import SystemdNotifier
 
 MANAGER_RETRY_S = 0.05
@@ -137,6 +140,8 @@ class Node:
         """Whether each feature's process must run, according to the latest report about it."""
         self._fatal = asyncio.Event()
         self._was_ready = False
+        self._former_options: StoredOptions | None = None
+        """The options to remember again if a child rejects the new ones."""
         self._missing_address = ""
         self._stage_changed = ChangeNotifier()
         self.ports = derive_node_ports(settings.listen_remote_api)
@@ -333,7 +338,10 @@ class Node:
             self._set_stage(NodeStage.CLOSED)
 
     async def _start_up(self) -> None:
+        self._check_node_is_not_missing()
         self._layout.claim(self._settings.unix_socket_paths)
+        if self._settings.has_joined_cluster:
+            await self._record_unit()
         save_engine_address(self._settings)
         await self._children_lock.acquire()
         await self._copy_release_to_state_dir()
@@ -344,6 +352,8 @@ class Node:
         await self._metrics.open(self._settings.listen_metrics)
         await self._debug.open(self._settings.listen_debug)
         await self._load_or_obtain_identity()
+        await self._record_unit()
+        self._remember_options()
         if self._facts.role is Role.WORKER:
             self._layout.clear_store()  # Remove any Raft state that an interrupted demotion left behind.
         self._children.start(
@@ -361,6 +371,42 @@ class Node:
         self._work.spawn("address", self._watch_address())
         self._work.spawn("directory", self._watch_state_directory())
         await self._wait_and_announce_ready()
+
+    def _check_node_is_not_missing(self) -> None:
+        """Reject a start that would replace a missing node. This runs before anything is written to the mount point."""
+        if self._enrollment.scan_identity_files(has_store=False).node_certificate:
+            return
+        settings = self._settings
+        history = NodeHistory(
+            state_dir=str(settings.state_dir),
+            record=unit_record.find_node_record(settings.state_dir),
+            has_left=self._layout.left_marker.exists(),
+            is_unattended=self._systemd.is_present and not settings.launch.is_requested,
+            can_record=unit_record.can_record_own_unit(),
+        )
+        if reason := new_node_error(
+            history, has_token=bool(settings.join_token), has_join_addr=bool(settings.join_addr)
+        ):
+            raise (FailedPrecondition if history.has_left else DataLoss)(reason)
+
+    async def _record_unit(self) -> None:
+        if not self._systemd.is_present or not unit_record.can_record_own_unit():
+            return
+        try:
+            await asyncio.to_thread(unit_record.record_node, unit_record.find_own_unit(), self._settings.state_dir)
+        # Only log the failure, because a full disk must not prevent the node from running. The next start retries.
+        except OSError as error:
+            self._log.error("failed to record the node in its systemd unit", cause=str(error))
+
+    def _remember_options(self) -> None:
+        launch = self._settings.launch
+        if launch.remembered:
+            self._log.info("using remembered options", options=",".join(launch.remembered))
+        if launch.to_store is not None:
+            with suppress(InvalidArgument):  # A corrupt file is replaced.
+                former = load_options(self._settings.state_dir)
+                self._former_options = None if former == StoredOptions() else former
+            save_options(self._settings.state_dir, launch.to_store)
 
     async def _copy_release_to_state_dir(self) -> None:
         try:
@@ -395,8 +441,6 @@ class Node:
         token_digest = parse_token(token).digest if token else ""
         found = self._enrollment.scan_identity_files(has_store=self._layout.has_store())
         plan = choose_identity_source(found, token_digest=token_digest, has_join_addr=bool(self._settings.join_addr))
-        if isinstance(plan, BootstrapClusterPlan) and self._systemd.is_present and self._layout.left_marker.exists():
-            raise FailedPrecondition(LEFT_CLUSTER.format(marker=self._layout.left_marker))
         if found.root_key or isinstance(plan, BootstrapClusterPlan):
             self._facts.bootstrap_settings = build_bootstrap_options(
                 self._settings, self._ids.generate_secret("unlock", KEY_BYTES)
@@ -420,6 +464,7 @@ class Node:
                 self._adopt_identity(self._enrollment.load_stored_identity(), managers)
                 self._work.spawn("manager discovery", self._find_managers())
             case BootstrapClusterPlan():
+                self._check_force_new_cluster(plan, None)
                 self._children.start(list_processes_for_role(Role.MANAGER))
                 self._facts.start_bootstrap()
                 await self._wait_for_children_ready("ca")
@@ -573,4 +618,6 @@ class Node:
     def _on_child_fatal(self, code: ExitCode, reason: str) -> None:
         self._log.error("stopping node after a fatal error", cause=reason)
         self._error = self._error or FatalChildError(code, reason)
+        if code is ExitCode.USAGE and self._former_options is not None and not self._was_ready:
+            save_options(self._settings.state_dir, self._former_options)
         self._fatal.set()

@@ -61,9 +61,9 @@ def run_from_environment() -> NoReturn:
 
 
 def _load_settings_from_environment() -> NodeSettings:
-    from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files  # noqa: PLC0415 - the module is large
+    from swarmbus.supervisor.settings_reader import load_secret_files, load_startup_settings  # noqa: PLC0415 - the module is large
 
-    return load_secret_files(load_node_settings({}, None), ())
+    return load_secret_files(load_startup_settings({}, None), ())
 
 
 async def _run_node_until_stopped(

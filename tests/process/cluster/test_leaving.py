@@ -60,7 +60,7 @@ def test_worker_leaves_cluster_after_draining_and_last_manager_needs_force_to_le
     assert worker not in {task.node_id for task in running(first)}
     wait_until(lambda: len(running(first)) == 4, "the replacement tasks run")
     assert "n2" not in first.swarmctl("node", "ls").split()
-    assert {path.name for path in second.state_dir.iterdir()} == {".lock", "left-cluster", "worker"}
+    assert {path.name for path in second.state_dir.iterdir()} == {".lock", "left-cluster", "options.json", "worker"}
     assert volume_dir.exists()
     assert "nothing to leave" in leave(second, code=ExitCode.LOCKED)
     assert second.start().status().node_id not in {"", worker}, "the node must rejoin with a new node ID"

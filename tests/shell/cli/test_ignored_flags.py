@@ -343,7 +343,7 @@ def test_supervisor_up_warns_about_flags_that_do_not_apply_to_node(tmp_path: Pat
         flags = list_flags(PARSERS["supervisor up"])
         return {each.split()[0] for each in find_ignored_settings(NodeSettings(state_dir=tmp_path, **settings), flags)}
 
-    assert list_ignored() >= {"--unlock-key-file", "--http-tls-dir", "--log-files", "--force-new-cluster"}
+    assert list_ignored() >= {"--unlock-key-file", "--http-tls-dir", "--log-files"}
     assert list_ignored(log_file="log", listen_http=("127.0.0.1:1",)).isdisjoint(
         {"--log-files", "--http-tls-dir", "--autolock"}
     )

@@ -151,7 +151,11 @@ class SwarmNode:
                 *self._options,
                 *more,
             ],
-            env={**clean_environment(), "PYTHONPATH": os.pathsep.join(map(str, paths)), **self.environment},
+            # Each start has exactly the options that the test passes. Earlier releases ignore the variable.
+            env={
+                **clean_environment(), "PYTHONPATH": os.pathsep.join(map(str, paths)),
+                "SWARMBUS_RESET_OPTIONS": "true", **self.environment,
+            },
             cwd=ROOT,
             stdin=subprocess.DEVNULL,
             stderr=subprocess.PIPE,

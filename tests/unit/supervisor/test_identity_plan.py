@@ -12,11 +12,13 @@ from swarmbus.supervisor.core.identity import (
     IdentityPlan,
     JoinClusterPlan,
     LoadIdentityPlan,
+    NodeHistory,
     RejectStartupPlan,
     RequireJoinTokenPlan,
     choose_identity_source,
     force_new_cluster_error,
     lost_store_error,
+    new_node_error,
 )
 
 COMPLETE = ExistingStateFiles(root_certificate=True, node_certificate=True, node_key=True, root_digest="ours")
@@ -113,7 +115,7 @@ def test_manager_without_raft_store_fails_to_start_unless_it_can_rejoin_or_boots
 
 def test_force_new_cluster_requires_manager_directory() -> None:
     assert not force_new_cluster_error(LoadIdentityPlan(), is_manager=True)
-    assert not force_new_cluster_error(BootstrapClusterPlan(), is_manager=False)
+    assert "contains no node" in force_new_cluster_error(BootstrapClusterPlan(), is_manager=False)
     assert "worker" in force_new_cluster_error(LoadIdentityPlan(), is_manager=False)
     assert "requires an existing cluster" in force_new_cluster_error(JoinClusterPlan(), is_manager=False)
 
@@ -128,3 +130,19 @@ def test_join_token_from_before_root_ca_rotation_still_matches_its_cluster() -> 
     )
     assert plan(found, "former") == LoadIdentityPlan()
     assert isinstance(plan(found, "another"), RejectStartupPlan)
+
+
+def test_new_node_never_replaces_missing_one() -> None:
+    def explain(*, has_token: bool = False, **history: object) -> str:
+        return new_node_error(NodeHistory(state_dir="/s", **history), has_token=has_token, has_join_addr=has_token)
+
+    assert not explain()
+    assert not explain(is_unattended=True)
+    assert not explain(record="/r", has_token=True), "a user who passes a token requests a new node"
+    assert "delete /r" in explain(record="/r")
+    assert "delete /r" in explain(record="/r", is_unattended=True)
+    assert "delete /r" in explain(record="/r", is_unattended=True, has_token=True)
+    assert "never starts a new node" in explain(is_unattended=True, can_record=False)
+    assert "has left its cluster" in explain(record="/r", has_left=True, is_unattended=True)
+    assert not explain(record="/r", has_left=True, is_unattended=True, has_token=True)
+    assert not explain(record="/r", has_left=True)

@@ -1,0 +1,36 @@
+"""Starts a real node with relative paths, and again without its options."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.hosts.ports import free_remote_api
+from tests.support.nodes.swarm import SUPERVISOR, clean_environment, run_supervisor, run_swarmctl
+from tests.support.waiting import scaled, wait_until
+
+pytestmark = pytest.mark.process
+
+
+def test_node_remembers_options_with_relative_paths_and_stops_on_interrupt(tmp_path: Path) -> None:
+    state, address, log = tmp_path / "swarmkitstate", free_remote_api(), tmp_path / "output"
+    first = ("-d", "./swarmkitstate", "--listen-control-api", "./swarmkitstate/swarmd.sock")
+    first += ("--hostname", "shop", "--listen-remote-api", address)
+    environment = {**clean_environment(), "SWARMBUS_CLAIM_WELL_KNOWN_SOCKET": "false"}
+    for directory, options in ((tmp_path, first), (Path("/"), ("-d", str(state)))):
+        with log.open("w") as output:
+            node = subprocess.Popen((*SUPERVISOR, "up", *options), cwd=directory, env=environment, stderr=output)
+        try:
+            wait_until(lambda it=node: "node is ready" in log.read_text() or it.poll() is not None, log.read_text, 60)
+            assert node.poll() is None, log.read_text()
+            assert json.loads(run_supervisor("status", "--json", "-d", str(state)).stdout)["remote_addr"] == address
+            assert "shop" in run_swarmctl("-s", str(state / "swarmd.sock"), "node", "ls").stdout
+        finally:
+            node.send_signal(signal.SIGINT)
+            node.wait(scaled(60))
+            run_supervisor("down", "--tasks", "-d", str(state))
+        assert (node.returncode, "Traceback" in log.read_text()) == (0, False)
