@@ -18,6 +18,7 @@ from swarmbus.features.applications.builders.build_step import select_credential
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
 from swarmbus.features.applications.cluster_builds.dockerfile.client import build_dockerfile
 from swarmbus.features.applications.cluster_builds.image_build import build_app_image
+from swarmbus.features.applications.cluster_builds.input_digest import hash_build_inputs
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import (
@@ -45,9 +46,7 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
     folders = dict.fromkeys((each.folder, each.include) for each in builds.values() if each.folder is not None)
     for folder, include in folders:
         if names := await asyncio.to_thread(source_files.list_excluded_secret_files, folder, include):
-            listed = ", ".join(names[: source_files.REPORTED_MAX]) + (
-                f" and {len(names) - source_files.REPORTED_MAX} more" if len(names) > source_files.REPORTED_MAX else ""
-            )
+            listed = source_files.format_names(names)
             context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
             context.output.print_to_stderr(
                 "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "
@@ -131,6 +130,14 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
         )
 
 
+async def _hash_inputs(context: Context, source: SourceBuild) -> str:
+    with hints_for_app(source.stack, source.deploy_command):
+        return await hash_build_inputs(context, source)
+
+
 PART = SourceBuildsPart(
-    warn_about_files=_warn_about_files, package_directory=_package_directory, build_dockerfile=build_dockerfile
+    warn_about_files=_warn_about_files,
+    package_directory=_package_directory,
+    build_dockerfile=build_dockerfile,
+    hash_inputs=_hash_inputs,
 )

@@ -32,6 +32,8 @@ class BuildRecord(Value, frozen=True, kw_only=True):
     """Whether no operator can have influenced the versions."""
     after_release: int = 0
     """The stack's latest release when the leader stored the record, or 0."""
+    input_digest: str = ""
+    """The digest of the files and settings from which the image was last built, if they are known."""
 
     def unpack_log(self) -> str:
         return mask_secrets(_decompress(self.packed_log).decode(errors="replace"))
@@ -44,11 +46,15 @@ class BuildRecord(Value, frozen=True, kw_only=True):
         return {key: value for key, value in pins.items() if _PIN_KEY.fullmatch(key) and _PIN_VALUE.fullmatch(value)}
 
 
-def pack_build(digest: str, log: str, pins: Mapping[str, str], *, is_trusted: bool = False) -> BuildRecord:
+def pack_build(
+    digest: str, log: str, pins: Mapping[str, str], *, is_trusted: bool = False, input_digest: str = ""
+) -> BuildRecord:
     while len(packed := zlib.compress(log.encode())) > _PACKED_LOG_BYTES:
         log = shorten_log(log, len(log) - 1)
     packed_pins = zlib.compress(msgspec.json.encode(dict(pins), order="sorted"))
-    return BuildRecord(digest=digest, packed_log=packed, packed_pins=packed_pins, is_trusted=is_trusted)
+    return BuildRecord(
+        digest=digest, packed_log=packed, packed_pins=packed_pins, is_trusted=is_trusted, input_digest=input_digest
+    )
 
 
 def format_builds(records: Iterable[BuildRecord], images: Mapping[str, str]) -> str:

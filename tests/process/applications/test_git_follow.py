@@ -153,7 +153,7 @@ def check_build_cannot_reach_database(shop: Shop) -> None:
     targets = " ".join(f"{each}:{port}" for each in (address, shop.nodes.address, "127.0.0.1"))
     (shop.source / "connect.py").write_text(CONNECT)
     (shop.source / "Procfile").write_text(f'build: echo "reached [$(python3 connect.py {targets} {reachable})]"; false')
-    assert f"reached [{reachable}]" in shop.run("deploy --dry-run --build cluster", code=1)
+    assert f"reached [{reachable}]" in shop.run("deploy --build cluster", code=1)
     shop.git("clean --force")
 
 

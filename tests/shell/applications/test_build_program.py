@@ -91,9 +91,7 @@ class LocalNode:
         self.steps.append("store")
         return 1, image_id
 
-    def package(
-        self, *commands: str, isolation: str = "confined", is_dry_run: bool = False, **options: Any
-    ) -> list[str]:
+    def package(self, *commands: str, isolation: str = "confined", **options: Any) -> list[str]:
         """Build one directory for each command, and return the image IDs."""
         text = "services:\n"
         for number, command in enumerate(commands):
@@ -111,7 +109,7 @@ class LocalNode:
                 (),
                 variables,
                 DeployOptions(**options),
-                logs=None if is_dry_run else defaultdict(BuildLog),
+                logs=defaultdict(BuildLog),
             ) as apps:
                 return [each.program.image_id for each in apps.values()]
 
@@ -143,10 +141,9 @@ def test_memory_limit_sets_heap_size_without_repeating_build(node: LocalNode) ->
     assert node.package(command, build="cluster", no_cache=True) != first
 
 
-@pytest.mark.parametrize("is_dry_run", [False, True])
-def test_node_is_released_before_next_directory_builds(node: LocalNode, is_dry_run: bool) -> None:
-    node.package("touch a", "touch b", build="cluster", is_dry_run=is_dry_run)
-    assert node.steps == ["open", *["store"] * (not is_dry_run), "close", "open", "close"]
+def test_node_is_released_before_next_directory_builds(node: LocalNode) -> None:
+    node.package("touch a", "touch b", build="cluster")
+    assert node.steps == ["open", "store", "close", "open", "close"]
 
 
 @pytest.mark.parametrize(

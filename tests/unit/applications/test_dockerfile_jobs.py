@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmbus.features.applications.cluster_builds.dockerfile.client import create_job
-from swarmbus.features.applications.cluster_builds.dockerfile.context_files import list_context_files
+from swarmbus.features.applications.cluster_builds.dockerfile.context_files import scan_context
 from swarmbus.features.applications.workflows.source import app_stack_file
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.stack.build import DockerfileOptions
@@ -17,24 +17,24 @@ from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.support.inputs.source_apps import write_files
 from tests.support.running import run_async
 
-FILES = (".env", "a.pem", "src/.env", "src/b.pem", "src/lib/c.py")
+FILES = (".log", "a.pem", "src/.log", "src/b.pem", "src/lib/c.py")
 
 
 @pytest.mark.parametrize(
     ("rules", "ignored"),
     [
-        ("# .env\n.\n", ""),
-        ("\ufeff /.env \r\n*.pem", ".env a.pem"),
-        ("**/.env", ".env src/.env"),
+        ("# .log\n.\n", ""),
+        ("\ufeff /.log \r\n*.pem", ".log a.pem"),
+        ("**/.log", ".log src/.log"),
         ("**.pem", "a.pem src/b.pem"),
-        ("./src/\n!src/lib/*.py", "src/.env src/b.pem"),
-        ("!src/lib\nsrc/**", "src/.env src/b.pem src/lib/c.py"),
-        ("*\n! src\n*/[a-b].pe?", ".env a.pem src/b.pem"),
+        ("./src/\n!src/lib/*.py", "src/.log src/b.pem"),
+        ("!src/lib\nsrc/**", "src/.log src/b.pem src/lib/c.py"),
+        ("*\n! src\n*/[a-b].pe?", ".log a.pem src/b.pem"),
     ],
 )
 def test_dockerignore_excludes_files(tmp_path: Path, rules: str, ignored: str) -> None:
     write_files(tmp_path, dict.fromkeys(FILES, "") | {".dockerignore": rules})
-    listed = list_context_files(tmp_path, tmp_path / "Dockerfile")
+    listed = scan_context(tmp_path, tmp_path / "Dockerfile").files
     assert [each for each in FILES if each not in listed] == ignored.split()
 
 
@@ -59,9 +59,9 @@ def test_context_uses_ignore_file_of_dockerfile_and_follows_no_link(tmp_path: Pa
     write_files(tmp_path, {".dockerignore": "[", "web.dockerignore": "*ignore"})
     (tmp_path / "empty").mkdir()
     (tmp_path / "link").symlink_to("..")
-    assert list_context_files(tmp_path, tmp_path / "web") == ["empty", "link"]
+    assert scan_context(tmp_path, tmp_path / "web").files == ["empty", "link"]
     with pytest.raises(InvalidArgument, match="dockerignore:1"):
-        list_context_files(tmp_path, tmp_path / "Dockerfile")
+        scan_context(tmp_path, tmp_path / "Dockerfile")
 
 
 @pytest.mark.parametrize("flag", ["--network=host", "--security=insecure", "--mount=id=key,type=ssh"])

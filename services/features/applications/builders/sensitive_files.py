@@ -52,6 +52,20 @@ A reference to an environment variable doesn't count as a secret.
 """
 
 
+def is_secret_file(path: Path, *, is_named: bool, is_tracked: bool) -> bool:
+    """Return whether a file must stay out of a build's result.
+
+    A file with settings or registry credentials is allowed only if the user has named the file itself. For other keys,
+    it is enough that Git tracks the file.
+    """
+    if is_named:
+        return False
+    name = path.name
+    if name == ".env" or (name.startswith(".env.") and EXAMPLES.search(name) is None) or is_settings_file(name):
+        return True
+    return (name in REGISTRY_FILES or not is_tracked) and contains_credentials(path)
+
+
 def is_settings_file(name: str) -> bool:
     """Return whether a file name is that of environment settings or infrastructure state, which usually hold secrets."""
     name = name.lower()

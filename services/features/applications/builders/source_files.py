@@ -13,7 +13,6 @@ import os
 import re
 import shutil
 import stat
-import subprocess
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -21,12 +20,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from swarmbus.features.applications.builders.sensitive_files import (
-    EXAMPLES,
-    REGISTRY_FILES,
-    contains_credentials,
-    is_settings_file,
-)
+from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES, is_secret_file
+from swarmbus.features.applications.builders.source_git import query_git
 from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.node_workspaces import read_workspace_members
 from swarmbus.kit.errors import InvalidArgument, Problem
@@ -107,6 +102,18 @@ def list_build_only_files(directory: Path, include: Sequence[str] = ()) -> list[
     return sorted(name for name in names if (directory / name).is_file() and not (directory / name).is_symlink())
 
 
+def list_tracked_files(directory: Path) -> set[str]:
+    """Return the paths of the files that Git tracks, or none if Git can't list them."""
+    with suppress(InvalidArgument):
+        return set(map(os.fsdecode, _run_git(directory, "ls-files", "-z", "--recurse-submodules").split(b"\0")))
+    return set()
+
+
+def format_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - REPORTED_MAX} more" if len(names) > REPORTED_MAX else ""
+    return ", ".join(names[:REPORTED_MAX]) + more
+
+
 def find_sqlite_databases(directory: Path, include: Sequence[str] = ()) -> list[str]:
     """Return the paths of the application's files that are SQLite databases."""
     return [name for name in _select_files(directory, include)[0] if _file_starts_with(directory / name, _SQLITE)]
@@ -140,8 +147,6 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
     names = {name: is_tracked for name, is_tracked in names.items() if not name.startswith(environments)}
     for each in include:
         names |= dict.fromkeys(_list_included_files(directory, each), True)
-    # A file with settings or registry credentials is uploaded only if ``include`` names the file itself. It isn't enough
-    # that git tracks the file or that its directory is included.
     named = set(map(os.path.normpath, include))
     roots = {""}
     with suppress(InvalidArgument):  # The Node.js toolchain reports an invalid package.json, if it is used.
@@ -152,19 +157,11 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
         parent, _, last = name.rpartition("/")
         deployment = _DEPLOYMENT_FILES.fullmatch(last) if parent in roots else None
         if deployment is None or (deployment["variant"] and name in named):
-            is_allowed = name in named if last in REGISTRY_FILES else is_explicit
-            is_secret = (
-                last == ".env"
-                or ((_is_dotenv_variant(last) or is_settings_file(last)) and name not in named)
-                or (not is_allowed and contains_credentials(directory / name))
+            is_secret = last == ".env" or is_secret_file(
+                directory / name, is_named=name in named, is_tracked=is_explicit
             )
             (secret if is_secret else wanted).append(name)
     return sorted(wanted, key=os.fsencode), sorted(secret, key=os.fsencode)
-
-
-def _is_dotenv_variant(name: str) -> bool:
-    """Return whether a file name is that of a ``.env`` file for one environment, such as ``.env.production``."""
-    return name.startswith(".env.") and EXAMPLES.search(name) is None
 
 
 def _remove_ignored_files(directory: Path, names: Sequence[str]) -> Sequence[str]:
@@ -183,7 +180,7 @@ def _remove_ignored_files(directory: Path, names: Sequence[str]) -> Sequence[str
 def _run_git(directory: Path, *args: str, paths: bytes = b"") -> bytes:
     """Return the output of a git command. With ``paths`` as its input, exit code 1 means that none of them matches."""
     try:
-        done = subprocess.run(("git", "-C", str(directory), *args), input=paths, capture_output=True, check=False)
+        done = query_git(directory, *args, stdin=paths)
     except FileNotFoundError:
         reason = "requires git to determine the application's files"
         raise InvalidArgument.at("build", reason, str(directory), "install git") from None

@@ -36,6 +36,8 @@ class BuildLog:
         self.secrets: list[str] = []
         """The values to mask."""
         self.has_failed = False
+        self.input_digest = ""
+        """The digest of the build's inputs, if they are known."""
 
     def add(self, lines: str) -> None:
         """Append one or more whole lines."""

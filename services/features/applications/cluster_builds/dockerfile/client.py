@@ -6,11 +6,21 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.features.applications.builders.build_step import select_credentials
+from swarmbus.features.applications.builders.source_files import format_names
 from swarmbus.features.applications.cluster_builds.client import start_job
-from swarmbus.features.applications.cluster_builds.dockerfile.context_files import list_context_files
+from swarmbus.features.applications.cluster_builds.dockerfile.context_files import (
+    ContextFiles,
+    copy_context,
+    find_ignore_file,
+    scan_context,
+)
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult, DockerfileJob
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
@@ -30,14 +40,32 @@ _UNSUPPORTED_FLAG: Final = re.compile(r"--(?:network=(?:host|none)|security=inse
 
 
 async def build_dockerfile(
-    context: Context, build: DockerfileBuild, locally: Callable[[], Awaitable[PushedImage]]
+    context: Context, build: DockerfileBuild, locally: Callable[[DockerfileBuild], Awaitable[PushedImage]]
 ) -> PushedImage:
     def report(text: str) -> None:
         build.log.add(text)
         context.output.print_to_stderr(text)
 
     build.log.secrets += select_credentials(dict(build.source.args)).values()
-    return await run_where_possible(build.options, locally, partial(_build_on_cluster, context, build, report), report)
+    source = build.source
+    found = await asyncio.to_thread(scan_context, source.context, source.path)
+    if found.secret:
+        ignore_file = await asyncio.to_thread(find_ignore_file, source.context, source.path)
+        report(f"warning: the build doesn't get files with keys or passwords: {format_names(found.secret)}")
+        report(f"  hint: to include one, add a line such as !{found.secret[0]} to the end of {ignore_file}")
+
+    async def build_locally() -> PushedImage:
+        if not found.secret:
+            return await locally(build)
+        # Docker has no flag that excludes a file, and only BuildKit reads an ignore file outside the context.
+        with TemporaryDirectory(prefix="swarmbus-context-") as parent:
+            copy = Path(parent, "context")
+            await asyncio.to_thread(copy_context, source.context, found.require_readable(), copy)
+            options = replace(source, context=copy, dockerfile=str(source.path.absolute()))
+            return await locally(build._replace(source=options))
+
+    on_cluster = partial(_build_on_cluster, context, build, found, report)
+    return await run_where_possible(build.options, build_locally, on_cluster, report)
 
 
 def create_job(options: DockerfileOptions, *, no_cache: bool = False) -> DockerfileJob:
@@ -61,10 +89,12 @@ def create_job(options: DockerfileOptions, *, no_cache: bool = False) -> Dockerf
     )
 
 
-async def _build_on_cluster(context: Context, build: DockerfileBuild, report: Callable[[str], None]) -> PushedImage:
+async def _build_on_cluster(
+    context: Context, build: DockerfileBuild, found: ContextFiles, report: Callable[[str], None]
+) -> PushedImage:
     source, owners = build.source, build.owners
     job = await asyncio.to_thread(create_job, source, no_cache=build.options.no_cache)
-    files = await asyncio.to_thread(list_context_files, source.context, source.path)
+    files = found.require_readable()
     if source.cache_from:
         report("warning: cache_from is ignored, because a build on the cluster uses its node's cache")
     nodes = list_eligible_nodes(await context.client.nodes.list(stale=True), owners, "docker")

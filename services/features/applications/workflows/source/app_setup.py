@@ -133,7 +133,9 @@ class SetupOffer:
         note, self._app = context.output.print_to_stderr, app.file.name
         await check_hostnames(context, app.file)  # Otherwise, a setup would store another site's address.
         try:
-            plan, stack, port = await _plan(context, directory, app, options, is_accepted=self._is_accepted)
+            plan, stack, port = await _plan(
+                context, directory, app, options, is_accepted=self._is_accepted, is_dry_run=is_dry_run
+            )
             # An admin who pastes a hint approves its whole value, so the hint extends only approved values.
             stored, is_operator = stack.variables, await context.is_operator()
             if any(each.folder for each in app.file.builds.values()):
@@ -188,7 +190,7 @@ class SetupOffer:
 
 
 async def _plan(
-    context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_accepted: bool
+    context: Context, directory: Path, app: LoadedApp, options: DeployOptions, *, is_accepted: bool, is_dry_run: bool
 ) -> tuple[SetupPlan, StackState, int]:
     """Return the missing items, the stack's state, and the port that they reserve, if any."""
     file, processes = app.file, [each for each in app.file.services if is_app_process(each)]
@@ -232,7 +234,7 @@ async def _plan(
     else:
         try:
             current = replace(stack.variables, values=stack.variables.values | updated)
-            needs = await fetch_django_needs(context, file, current, needs, state, options)
+            needs = await fetch_django_needs(context, file, current, needs, state, options, is_dry_run=is_dry_run)
         except (FailedPrecondition, InvalidArgument):  # The build reports the same error, with its remedy.
             needs = AppNeeds()
         needs = limit_to_offered(needs, offered) if state.has_worked else needs

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from pathlib import Path
 from time import localtime, strftime
 from typing import Final, NamedTuple
 
+from swarmbus.features.applications.builders.source_git import query_git
 from swarmbus.kit.model.workloads.app_variables import split_origin_label
 from swarmbus.kit.runtime.clock import Clock
 
@@ -119,14 +119,19 @@ def compute_version_name(directory: Path, clock: Clock) -> str:
     commit = _run_git(directory, "rev-parse", "--short", "HEAD")
     if not commit:
         return now
-    return f"{commit}-{now}" if _run_git(directory, "status", "--porcelain", "--", ".") else commit
+    return f"{commit}-{now}" if _is_dirty(directory) else commit
 
 
 def read_commit(directory: Path) -> tuple[str, str, bool]:
     """Return the full hash of the current commit, its subject line, and whether there are uncommitted changes."""
     line = _run_git(directory, "log", "-1", "--no-show-signature", "--encoding=UTF-8", "--format=%H %s")
     commit, _, subject = line.partition(" ")
-    return commit, subject, bool(commit and _run_git(directory, "status", "--porcelain", "--", "."))
+    return commit, subject, bool(commit) and _is_dirty(directory)
+
+
+def _is_dirty(directory: Path) -> bool:
+    """Return whether there are uncommitted changes. Git runs the repository's filters to compare the files."""
+    return bool(_run_git(directory, "status", "--porcelain", "--no-renames", "--", "."))
 
 
 def normalize_repository_url(url: str) -> str:
@@ -143,9 +148,7 @@ def _repository_root(local: AppOrigin) -> Path:
 def _run_git(directory: Path, *args: str) -> str:
     """Return the output of a git command, or an empty string if git is missing or the directory isn't a checkout."""
     try:
-        done = subprocess.run(
-            ("git", "-C", str(directory), *args), capture_output=True, encoding="utf-8", errors="replace", check=False
-        )
+        done = query_git(directory, *args)
     except FileNotFoundError:
         return ""
-    return done.stdout.strip() if done.returncode == 0 else ""
+    return done.stdout.decode(errors="replace").strip() if done.returncode == 0 else ""

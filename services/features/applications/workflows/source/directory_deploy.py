@@ -133,7 +133,12 @@ async def load_app_directory(
         has_planned_setup=True,
         keeps_replicas=bool(app.programs),
     )
-    return app.file, app.settings._replace(hint_scope=scope)
+    settings = app.settings._replace(hint_scope=scope)
+    if is_dry_run:  # A plan has no version, and `git status` can run the repository's filters.
+        return app.file, settings
+    source = f"{settings.source} at {await asyncio.to_thread(compute_version_name, directory, context.clock)}"
+    commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
+    return app.file, settings._replace(source=source, commit=commit, commit_message=message, is_dirty=is_dirty)
 
 
 async def _load_and_report(
@@ -197,10 +202,9 @@ async def load_app(
     file = await apply_persistent_paths(context, file, existing, may_drop=options.drops_settings)
     if found.programs:
         file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
-    version = await asyncio.to_thread(compute_version_name, directory, context.clock)
-    settings = SourceDeploySettings(f"{found.file} at {version}", partial(_format_deploy_summary, file, found.file))
-    commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
-    settings = settings._replace(commit=commit, commit_message=message, is_dirty=is_dirty, notices=found.detection)
+    settings = SourceDeploySettings(
+        found.file, partial(_format_deploy_summary, file, found.file), notices=found.detection
+    )
     if checkout:
         await checkout.check(file, existing)
         settings = settings._replace(commit_path=checkout.path)

@@ -43,13 +43,22 @@ class _MissingOutput(Exception):
 
 
 async def fetch_django_needs(
-    context: Context, file: StackFile, stored: AppVariables, declared: AppNeeds, state: AppState, options: DeployOptions
+    context: Context,
+    file: StackFile,
+    stored: AppVariables,
+    declared: AppNeeds,
+    state: AppState,
+    options: DeployOptions,
+    *,
+    is_dry_run: bool = False,
 ) -> AppNeeds:
     """Return the needs that the site's settings show, or ``declared`` if they can't be loaded. Raises as a build does."""
     site = find_site(file.services)
-    if site is None or (build := file.builds.get(site.annotations.name)) is None or build.folder is None:
+    build = None if site is None else file.builds.get(site.annotations.name)
+    if not (build and build.folder and await asyncio.to_thread(find_source_files, build.folder, "manage.py")):
         return declared
-    if not await asyncio.to_thread(find_source_files, build.folder, "manage.py"):
+    if is_dry_run:
+        context.output.print_to_stderr("note: a dry run doesn't load Django's settings, so the setup may differ")
         return declared
     source, report = (
         SourceBuild(build, [await _confine_site(context, file)], stored, options),

@@ -18,7 +18,7 @@ from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.features.releases.build_records import BuildRecord, pack_build
 from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.stack.build_history import BuildLogs, fetch_pins
+from swarmbus.features.releases.workflows.stack.build_history import BuildLogs, fetch_input_digests, fetch_pins
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
@@ -77,7 +77,7 @@ class NodeImage(Struct):
 
 
 class SourceBuild(Struct, frozen=True):
-    """A source directory to build. The last fields are the arguments of ``package_apps``."""
+    """A source directory or a Dockerfile to build. The last fields are the arguments of ``package_apps``."""
 
     build: ImageBuildOptions
     owners: Sequence[ServiceSpec]
@@ -118,6 +118,7 @@ class DockerfileBuild(NamedTuple):
     log: BuildLog
 
 
+_UNKNOWN_DIGEST = f"sha256:{'0' * 64}"
 REPORTED_UPLOAD_BYTES = 1_000_000
 """A smaller upload is too quick to report."""
 
@@ -158,9 +159,12 @@ class SourceBuildsPart(FeaturePart, frozen=True, kw_only=True):
     warn_about_files: Callable[[Context, Mapping[str, ImageBuildOptions], bool], Awaitable[None]]
     package_directory: Callable[[Context, SourceBuild], AbstractAsyncContextManager[PackagedApp]]
     build_dockerfile: Callable[
-        [Context, DockerfileBuild, Callable[[], Awaitable[push.PushedImage]]], Awaitable[push.PushedImage]
+        [Context, DockerfileBuild, Callable[[DockerfileBuild], Awaitable[push.PushedImage]]],
+        Awaitable[push.PushedImage],
     ]
     """Builds on a node, or calls its last argument to build with the local Docker."""
+    hash_inputs: Callable[[Context, SourceBuild], Awaitable[str]]
+    """Returns a digest of a build's inputs, or an empty string if they are unknown. Runs none of the source's code."""
 
 
 async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool) -> None:
@@ -190,12 +194,12 @@ async def package_apps(
     options: DeployOptions,
     scope: HintScope | None = None,
     *,
-    logs: BuildLogs | None = None,
+    logs: BuildLogs,
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs.
 
     ``variables`` must be those that the plan checks. An operator could otherwise set one only while the build reads it.
-    ``scope`` is that of an application's deployment, and None for a stack. Without ``logs``, this is a dry run.
+    ``scope`` is that of an application's deployment, and None for a stack.
     """
     found: dict[ImageBuildOptions, PackagedApp] = {}
     async with AsyncExitStack() as stack:
@@ -203,11 +207,12 @@ async def package_apps(
             if build.folder is not None and build not in found:
                 # A node runs one build at a time, so the previous image can't wait there for the plan.
                 for earlier in (each.program for each in found.values() if isinstance(each.program, NodeImage)):
-                    await (earlier.release() if logs is None else earlier.store())
+                    await earlier.store()
                 owners = [spec for spec in file.services if file.builds.get(spec.annotations.name) == build]
                 (part,) = load_parts(SourceBuildsPart)
-                with BuildLog() if logs is None else logs[build] as log:
+                with logs[build] as log:
                     source = SourceBuild(build, owners, variables, options, existing, scope, log)
+                    log.input_digest = await _hash_inputs(context, source)
                     found[build] = await stack.enter_async_context(part.package_directory(context, source))
         yield found
 
@@ -240,11 +245,14 @@ async def build_and_push(
         names = [builds[service].image for service in services]
         context.output.print_to_stderr(f"building {', '.join(names)}")
         owners = [each for each in specs if each.annotations.name in services]
-        stack = owners[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
-        with logs[builds[services[0]]] as own_log:
-            request = DockerfileBuild(source, names, owners, stack, options, own_log)
-            locally, parts = partial(_build_with_docker, context, request, log), load_parts(SourceBuildsPart)
-            references, found = await (parts[0].build_dockerfile(context, request, locally) if parts else locally())
+        inputs = SourceBuild(builds[services[0]], owners, AppVariables(), options)
+        with logs[inputs.build] as own_log:
+            own_log.input_digest = await _hash_inputs(context, inputs)
+            request = DockerfileBuild(source, names, owners, await _choose_store(context, inputs), options, own_log)
+            locally, parts = partial(_build_with_docker, context, log), load_parts(SourceBuildsPart)
+            references, found = await (
+                parts[0].build_dockerfile(context, request, locally) if parts else locally(request)
+            )
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
 
     def with_pushed_image(spec: ServiceSpec) -> ServiceSpec:
@@ -256,11 +264,23 @@ async def build_and_push(
     return tuple(map(with_pushed_image, specs))
 
 
-async def _build_with_docker(context: Context, build: DockerfileBuild, output: TextIO | None) -> push.PushedImage:
+async def _hash_inputs(context: Context, source: SourceBuild) -> str:
+    parts = load_parts(SourceBuildsPart)
+    return await parts[0].hash_inputs(context, source) if parts else ""
+
+
+async def _choose_store(context: Context, source: SourceBuild) -> str:
+    """Return the stack whose part of the image store receives an image, or an empty string for the cluster's store."""
+    is_in_stack = await context.is_operator() if source.build.folder is None else source.is_confined
+    return source.stack if is_in_stack else ""
+
+
+async def _build_with_docker(context: Context, output: TextIO | None, build: DockerfileBuild) -> push.PushedImage:
     platform = choose_image_platform(await context.client.nodes.list(stale=True), build.owners)
     flags = [arg for name in build.names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
     flags += ["--no-cache"] * build.options.no_cache
     await build_image(build.names[0], *flags, *build.source.list_docker_args(), output=output)
+    build.log.add("built with the local Docker, whose output is not stored")
     return await push.push_image(context, *build.names, stack=build.image_stack)
 
 
@@ -268,9 +288,9 @@ def pack_builds(file: StackFile, programs: Programs, logs: BuildLogs) -> list[Bu
     """Return a record for each image that has a log. The file's services must have the uploaded images."""
     images = {file.builds.get(each.annotations.name): each.task.container.image for each in file.services}
     return [
-        pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted)
+        pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted, input_digest=log.input_digest)
         if (app := programs.get(build))
-        else pack_build(digest, log.text, {})
+        else pack_build(digest, log.text, {}, input_digest=log.input_digest)
         for build, log in logs.items()
         if log.text and (digest := image_names.split_image(images[build])[2])
     ]
@@ -308,10 +328,9 @@ def specs_for_plan(
     existing: Mapping[str, ServiceSpec],
     programs: Programs,
 ) -> tuple[ServiceSpec, ...]:
-    """Return the service specs to plan with. Planning builds nothing, so services keep their current images.
+    """Return the service specs with which a deployment checks its plan, before it uploads any image.
 
-    The exception is a native process whose source directory has changed. Its tag can be computed without an upload, so
-    its spec gets the new image reference.
+    Services keep their current images, except for a native process whose packaged application has changed.
     """
 
     def with_planned_image(spec: ServiceSpec) -> ServiceSpec:
@@ -333,10 +352,46 @@ def _runs_packaged_version(spec: ServiceSpec, packed: PackagedApp) -> bool:
 
 
 def _with_app_image(spec: ServiceSpec, image: str, packed: PackagedApp) -> ServiceSpec:
-    port = image_names.STACK_IMAGES_PORT if packed.stack else image_names.CLUSTER_IMAGES_PORT
-    name = push.build_cluster_image_reference(f"{image}:{packed.tag}", port, packed.stack)
     found = RegistryImage(digest=packed.program.image_id, platforms=packed.program.platforms)
+    return _with_stored_image(spec, f"{image}:{packed.tag}", packed.stack, found)
+
+
+def _with_stored_image(spec: ServiceSpec, image: str, stack: str, found: RegistryImage) -> ServiceSpec:
+    port = image_names.STACK_IMAGES_PORT if stack else image_names.CLUSTER_IMAGES_PORT
+    name = push.build_cluster_image_reference(image, port, stack)
     return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
+
+
+async def predict_builds(
+    context: Context,
+    file: StackFile,
+    existing: Mapping[str, ServiceSpec],
+    variables: AppVariables,
+    options: DeployOptions,
+) -> tuple[tuple[ServiceSpec, ...], list[str]]:
+    """Return the specs for a dry run, and the names of the services that would be rebuilt. Builds nothing.
+
+    A service keeps its image if that was built from the same inputs. Otherwise, it gets a placeholder.
+    """
+    groups: dict[DockerfileOptions | ImageBuildOptions, list[ServiceSpec]] = {}
+    for spec in file.services:
+        if build := file.builds.get(spec.annotations.name):
+            groups.setdefault(build.dockerfile or build, []).append(spec)
+    planned, rebuilt = {each.annotations.name: each for each in file.services}, []
+    for owners in groups.values():
+        source = SourceBuild(file.builds[owners[0].annotations.name], owners, variables, options)
+        digest, stack = await _hash_inputs(context, source), await _choose_store(context, source)
+        for spec in owners:
+            name, current = spec.annotations.name, with_current_image(spec, existing)
+            image = current.task.container.image
+            is_reusable = not options.no_cache and image_names.find_image_stack(image) == stack
+            if is_reusable and digest in await fetch_input_digests(context, file.name, image):
+                planned[name] = current
+                continue
+            found = RegistryImage(digest=_UNKNOWN_DIGEST, platforms=current.task.placement.platforms)
+            planned[name] = _with_stored_image(spec, f"{file.builds[name].image}:rebuilt", stack, found)
+            rebuilt.append(name)
+    return tuple(planned.values()), rebuilt
 
 
 def with_current_image(spec: ServiceSpec, existing: Mapping[str, ServiceSpec]) -> ServiceSpec:

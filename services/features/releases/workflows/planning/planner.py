@@ -17,7 +17,7 @@ from swarmbus.features.releases.core.unresolvable_names import find_unresolvable
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
-from swarmbus.features.releases.workflows.planning.build import package_apps, specs_for_plan
+from swarmbus.features.releases.workflows.planning.build import predict_builds
 from swarmbus.features.releases.workflows.planning.drift import find_manual_changes
 from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.features.releases.workflows.planning.handovers import check_unlisted_writers, fetch_volume_notices
@@ -330,13 +330,16 @@ async def prepare_deployment(
 
 
 async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, DeploymentPlan]:
-    """Return the file with the images that it would run, and the plan. Changes nothing."""
+    """Return the file with the images that it would run, and the plan. Changes nothing, and builds nothing."""
     file, _, planner = await prepare_deployment(context, file, options)
     existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
-    async with package_apps(context, file, existing.values(), variables, options) as programs:
-        file = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
+    specs, rebuilt = await predict_builds(context, file, existing, variables, options)
+    file = replace(file, services=specs)
     plan = await planner.build_plan(file)
     plan = replace(plan, by_hand=await find_manual_changes(context, plan))
+    if rebuilt:
+        notice = f"would rebuild {', '.join(rebuilt)}; a build that produces the same image replaces no task"
+        plan = replace(plan, notices=(notice, *plan.notices))
     stacks = await context.get_permitted_stacks()
     if stacks and not matches_any_stack(file.name, stacks):
         raise errors.PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {file.name}")

@@ -49,6 +49,14 @@ async def save_builds(context: Context, stack: str, records: Iterable[BuildRecor
                 )
 
 
+async def fetch_input_digests(context: Context, stack: str, image: str) -> set[str]:
+    """Return the digests of the inputs that are known to produce an image."""
+    if digest := split_image(image)[2]:
+        with suppress(Unimplemented, PermissionDenied):  # A viewer can plan, but can't read the records.
+            return {each.input_digest for each in await context.client.releases.list_builds(stack, [digest])} - {""}
+    return set()
+
+
 async def fetch_pins(
     context: Context, owners: Sequence[ServiceSpec], *, needs_trust: bool
 ) -> dict[bool, dict[str, str]]:

@@ -1,0 +1,62 @@
+"""Tests that a Dockerfile's build gets secret files only if ``.dockerignore`` names them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from swarmbus.cli.swarmctl import main
+from swarmbus.features.applications.cluster_builds.dockerfile import client
+from swarmbus.kit.errors import FailedPrecondition
+from tests.shell.applications.test_app_variables import server  # noqa: F401
+from tests.support.inputs.source_apps import write_files
+
+pytestmark = pytest.mark.usefixtures("server")
+KEY = "-----BEGIN PRIVATE KEY-----\n"
+SECRET = {".env": "A=1", "api/.env": "A=1", ".env.production": "A=1", ".npmrc": "_authToken=abc", "api/id": KEY}
+PUBLIC = {"Dockerfile": "FROM scratch", ".env.example": "A=", "api/run": "#!/bin/sh", "fixture.pem": KEY}
+DOCKER = """#!/bin/sh
+[ "$1" = build ] || exit 0
+for context; do :; done
+cd "$context" && test -x api/run && find . -type f -printf '%P\\n' > {listing}
+exit 1
+"""
+
+
+@pytest.mark.parametrize("where", ["local", "cluster"])
+@pytest.mark.parametrize(
+    ("rules", "included"),
+    [("", set()), ("!.env*\n!api\n!**", set()), ("!./.env\n!api/id", {".env", "api/id"})],
+    ids=["default", "patterns", "paths"],
+)
+def test_dockerfile_gets_only_named_secret_files(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    where: str,
+    rules: str,
+    included: set[str],
+) -> None:
+    listing, stack = tmp_path / "listing", "services: {web: {build: .}}"
+    app = write_files(tmp_path / "shop", SECRET | PUBLIC | {"stack.yaml": stack, ".dockerignore": rules})
+    write_files(tmp_path / "bin", {"docker": DOCKER.format(listing=listing)})
+    for program in (app / "api/run", tmp_path / "bin/docker"):
+        program.chmod(0o755)
+    for command in ("init", "add fixture.pem .env.production .npmrc"):
+        subprocess.run(("git", *command.split()), cwd=app, check=True, capture_output=True)
+
+    def start_job(_: object, needs: object, job: object, root: Path, files: Sequence[str], report: object) -> NoReturn:
+        listing.write_text("\n".join(files))
+        raise FailedPrecondition("the build failed")
+
+    monkeypatch.setattr(client, "start_job", start_job)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    monkeypatch.chdir(app)
+    assert main(["stack", "deploy", "--build", where, "-c", "stack.yaml", "shop"]) != 0
+    assert set(listing.read_text().split()) & {*SECRET, *PUBLIC} == {*PUBLIC, *included}
+    assert "the build doesn't get files with keys or passwords: .env" in capfd.readouterr().err
