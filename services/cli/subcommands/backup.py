@@ -159,7 +159,7 @@ async def _report_awaited_volumes(context: Context) -> None:
     entries = await context.client.volumes.list_local() if former else ()
     if names := sorted(each.volume.name for each in entries if each.volume.kept and each.volume.node_id in former):
         context.output.print_to_stderr(
-            f"services that mount these volumes wait until the hosts with the data rejoin: {_format_names(names)}; "
+            f"services that mount these volumes wait until all hosts rejoin, or you pin a copy: {_format_names(names)}; "
             "run `swarmctl why` to see what is missing"
         )
 

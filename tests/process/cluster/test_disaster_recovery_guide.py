@@ -408,7 +408,7 @@ def test_recovery_guide_recovers_from_loss_of_all_managers(tmp_path: Path) -> No
         database = start_database(admin, old_host, "node.role==worker")
         manager = recover_from_directory_copy(admin, database, old_host)
 
-        # The first database needs no decision. Each of the others needs one of the commands of step 3.
+        # The lost manager may have had a newer copy of any volume, so each database needs a command of step 3.
         restored = start_database(admin, manager, "node.role==manager", "restored", "restored-data")
         emptied = start_database(admin, manager, "node.role==manager", "emptied", "emptied-data")
         moved = start_database(admin, old_host, "node.hostname!=n5", "moved", "moved-data")
@@ -436,10 +436,10 @@ def test_recovery_guide_recovers_from_loss_of_all_managers(tmp_path: Path) -> No
         assert database.list_tasks() | moved.list_tasks() == tasks, "no task may start on an old copy"
 
         admin.follow(LOST_MANAGERS, 2, host)
-        database.check(host)
-        check_waits(admin, moved, "swarmctl volume pin moved-data n3")
-        admin.run(LOST_VOLUME, "swarmctl volume pin", host, {"data": moved.volume})
-        moved.check(host)
+        for each in (database, moved):
+            check_waits(admin, each, f"swarmctl volume pin {each.volume} n3")
+            admin.run(LOST_VOLUME, "swarmctl volume pin", host, {"data": each.volume})
+            each.check(host)
 
         # The hosts share their ports, so the store is reachable only after the last host has left the old cluster.
         wait_for_backup_store(admin)

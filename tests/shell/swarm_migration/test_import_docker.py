@@ -150,7 +150,7 @@ def test_import_rejects_unusable_docker_host(served: ControlServer, tmp_path: Pa
     ("host", "copies", "order", "is_created", "text"),
     [
         ("beta", {"beta"}, "stop-first", True, "waits until you run `docker service scale pg=0`"),
-        ("beta", {"beta"}, "start-first", False, "`docker service update --update-order stop-first pg`"),
+        ("beta", {"beta"}, "start-first", True, "`docker service scale pg=0`"),
         ("beta", {"alpha", "beta"}, "stop-first", False, "`swarmctl volume pin docker/data beta`"),
         ("beta", {"alpha"}, "stop-first", False, "that node does not report it yet; wait"),
         ("elsewhere", {"alpha"}, "stop-first", False, "on host elsewhere, which has not joined this cluster"),

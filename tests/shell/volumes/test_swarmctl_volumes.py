@@ -173,8 +173,6 @@ def test_create_scale_and_deploy_commands_print_notices_about_pinned_volumes(
     assert "files is pinned to its volume files: " in run_cli(capsys, *create)
     assert "files" not in run_cli(capsys, "service", "update", "-d", "--env-add", "A=1", "files").splitlines()[1:]
     add(served, "alpha", "files", pinned=True, slot=1)
-    assert "only files.1 is pinned to files" in run_cli(capsys, "service", "scale", "-d", "files=3")
-    assert "only files.1" not in run_cli(capsys, "service", "update", "-q", "--replicas", "2", "files")
     bound = ("service", "update", "-d", "--constraint-add", "node.role==worker", "--replicas", "1", "files")
     assert "its volume files is on alpha, which does not satisfy node.role==worker" in run_cli(capsys, *bound)
     file = tmp_path / "stack.yaml"

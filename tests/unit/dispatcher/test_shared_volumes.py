@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.versions.scaling_checks import find_canary_volume_conflicts
+from swarmbus.features.swarm_migration.core.volume_checks import check_volumes
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
@@ -62,6 +63,26 @@ def test_start_first_update_stays_on_its_data_with_one_writer(source):
     before = slot_nodes(swarm)
     assert update_and_count(swarm)[1] == 1
     assert (slot_nodes(swarm), copies(swarm)) == (before, {before[1]})
+
+
+def test_replicas_that_share_volume_still_start_first():
+    swarm, node = a_database()
+    swarm.scale("db", 2)
+    swarm.advance_time(30)
+    assert update_and_count(swarm, replace(START_FIRST, parallelism=0))[0] == 2
+    assert (slot_nodes(swarm), copies(swarm)) == ({1: node, 2: node}, {node})
+
+
+def test_start_first_update_has_one_writer_on_copy_without_pin():
+    swarm = upgraded_cluster()
+    swarm.scale("db", 1)
+    swarm.advance_time(60)
+    before = slot_nodes(swarm)
+    swarm.set_image("db", "v2", START_FIRST)
+    swarm.settle(agents=False)
+    assert sum(task.desired_state is TaskState.RUNNING for task in swarm.tasks("db")) <= 1
+    swarm.advance_time(60)
+    assert (slot_nodes(swarm), swarm.images(swarm.running("db"))) == (before, ["v2"])
 
 
 @pytest.mark.parametrize("fields", [{"replicas": 4}, {"mode": ReplicatedJob(max_concurrent=3, total_completions=3)}])
@@ -141,6 +162,18 @@ def test_canary_needs_replicas_that_share_volume(replicas, conflicts):
     swarm.create_service(with_volume(replicas=replicas))
     swarm.advance_time(30)
     assert len(list(find_canary_volume_conflicts(swarm.state, spec))) == conflicts
+
+
+def test_migration_of_replicas_with_separate_copies_needs_choice():
+    swarm, slots = upgraded_cluster(), [(1, "n1"), (2, "n2")]
+
+    def is_rejected(spec):
+        return any(each.rejects for each in check_volumes(swarm.state, spec, (), {}, slots))
+
+    assert is_rejected(with_volume(replicas=2))
+    assert not is_rejected(with_volume(replicas=2, keep="no"))
+    pin(swarm, "n2")
+    assert not is_rejected(with_volume(replicas=2))
 
 
 @pytest.mark.parametrize("image", ["postgres:17", "redis:7"])

@@ -30,7 +30,7 @@ class RestoredHosts(Value, frozen=True, kw_only=True):
     absent: tuple[NodeId, ...] = ()
     """The former nodes whose hosts haven't rejoined, including those that were removed since."""
     abandoned: tuple[VolumeKey, ...] = ()
-    """The volumes whose data a user has given up, so that no host is awaited for them."""
+    """The volumes that a user has abandoned, so that no host is awaited for them."""
 
 
 _RECORDS: Final = RecordKind(RESTORED_HOSTS_KIND, "the hosts that haven't rejoined the restored cluster", RestoredHosts)

@@ -24,7 +24,7 @@ from functools import cache, partial
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, starts_first
+from swarmbus.dispatcher.core.local_volumes.affinity import can_overlap_on_volumes, find_pinned_node, starts_first
 from swarmbus.dispatcher.core.orchestrator.lease_order import find_replaceable_slots
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CrashVerdict
 from swarmbus.dispatcher.core.orchestrator.staged_tasks import cancel_staged_tasks, plan_staged_tasks
@@ -338,7 +338,7 @@ def _starts_first_in_slot(view: PlannerView, service: Service, slot: SlotKey) ->
     """Return whether a slot's new task starts next to the old one. Runs of a periodic service never overlap."""
     return (
         starts_first(service.spec, get_active_update_config(service))
-        and _get_pinned_node_or_slot(view, service, slot) == slot
+        and can_overlap_on_volumes(view, service, slot)
         and get_completion(service.spec, view.get_slot_tasks(service.id, slot)) is not Completion.PERIODIC
     )
 
