@@ -133,6 +133,8 @@ class DriverContext:
     """The cluster's image registry credentials."""
     find_task_logins: Callable[[TaskId], tuple[str, ...] | None] = lambda _: ()
     """Returns the current logins of a task's stack and cluster for its image, or None until they have arrived."""
+    checks_task_registry: Callable[[TaskId], bool] = lambda _: False
+    """Returns whether an operator may have chosen a task's registry, which then must not be loopback or link-local."""
     is_task_finished: Callable[[TaskId], bool] = lambda _: False
     """Returns whether the agent has recorded a task's final state. Such a task must never run again."""
     find_task_image: Callable[[TaskId], str] = lambda _: ""

@@ -33,6 +33,12 @@ class SupportsLoginCheck(Protocol):
         """Raise SwarmError unless the registry accepts a login. A rejection has the reason LOGIN_REJECTED."""
 
 
+@runtime_checkable
+class SupportsRegistryCheck(Protocol):
+    async def check_registry(self, image: str) -> None:
+        """Raise SwarmError if an image's registry may be on a loopback or link-local address."""
+
+
 class ImageDigestResolver:
     """Resolves images for the dispatcher, through the driver whose engine queries the registry."""
 
@@ -49,6 +55,8 @@ class ImageDigestResolver:
         found, error, details = None, "", NO_DETAILS
         try:
             driver = self._find_driver(REGISTRY_DRIVER)
+            if query.checks_registry and isinstance(driver, SupportsRegistryCheck):
+                await driver.check_registry(f"{query.image}/" if query.checks_login else query.image)
             if query.checks_login and isinstance(driver, SupportsLoginCheck):
                 await driver.check_login(query.registry_auth)
             elif not query.checks_login and isinstance(driver, SupportsImageResolution):

@@ -190,6 +190,10 @@ class TaskRunner:
     def find_logins(self, task_id: TaskId) -> tuple[str, ...] | None:
         return self._worker.find_logins(task_id)
 
+    def checks_registry(self, task_id: TaskId) -> bool:
+        assigned = self._worker.get_assignment(task_id)
+        return assigned is None or assigned.checks_registry
+
     def is_finished(self, task_id: TaskId) -> bool:
         entry = self.entries.get(task_id)  # Drivers also call this method from threads.
         return entry is not None and entry.machine.status.state.terminal

@@ -13,16 +13,17 @@ from swarmbus.dispatcher.core.brokers.image_resolution import (
     parse_login_check,
     parse_resolved_image,
 )
-from swarmbus.dispatcher.core.permissions.images import find_foreign_images
+from swarmbus.dispatcher.core.permissions.images import find_foreign_images, find_registry_denial
 from swarmbus.dispatcher.core.permissions.logins import check_login_change, list_lookup_logins
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.dispatcher.shell.node_questions import QUESTIONS_MAX, NodeQuestionBroker
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import FailedPrecondition, reject
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, reject
 from swarmbus.kit.messages.images import ImageQuestion, ImageResult, RegistryImage, ResolveImage
 from swarmbus.kit.messages.registry_logins import CheckLoginRequest, LoginCheck
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.security.stored_logins import decode_auth, encode_auth, find_login_problems, parse_registry
 from swarmbus.kit.runtime.ids import IdSource
@@ -42,12 +43,18 @@ class ImageLookupBroker(NodeQuestionBroker[ImageResult]):
         """Resolve an image name in its registry. Raises FailedPrecondition with the reason if the lookup fails."""
         if (user := find_user(self._state, context.caller.addr)) is not None and user.stacks:
             reject(find_foreign_images(user, (request.image,), self._state.services.values()))
+        if user is not None and (denial := find_registry_denial(request.image, self._state.services.values())):
+            raise PermissionDenied(denial)
         # The name is part of a URL path. The engine would normalize it, and send the login to the resulting registry.
         if not {"", ".", ".."}.isdisjoint(request.image.split("/")):
             raise FailedPrecondition(f"{request.image!r} is not an image reference")
         logins = list_lookup_logins(self._state, user, request.image, request.stack, request.registry_auth) or ("",)
         question = ImageQuestion(
-            question_id=self._new_id(), image=request.image, registry_auth=logins[0], other_auths=logins[1:]
+            question_id=self._new_id(),
+            image=request.image,
+            registry_auth=logins[0],
+            other_auths=logins[1:],
+            checks_registry=user is not None and may_resolve_locally(request.image),
         )
         with self._pool.hold(None if user is None else user.name):
             capable = self._agents.image_query_nodes()
@@ -61,7 +68,13 @@ class ImageLookupBroker(NodeQuestionBroker[ImageResult]):
         reject(find_login_problems(request.stack, request.registry_auth))
         check_login_change(self._state, user, registry, request.stack, is_removal=False)
         auth = encode_auth(registry, decode_auth(request.registry_auth))
-        question = ImageQuestion(question_id=self._new_id(), image=registry, registry_auth=auth, checks_login=True)
+        question = ImageQuestion(
+            question_id=self._new_id(),
+            image=registry,
+            registry_auth=auth,
+            checks_login=True,
+            checks_registry=user is not None and may_resolve_locally(f"{registry}/"),
+        )
         with self._pool.hold(None if user is None else user.name):
             try:
                 reply = await self._query_node(question, self._agents.get_stored_login_nodes())

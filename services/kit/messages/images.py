@@ -47,6 +47,8 @@ class ImageQuestion(Value, frozen=True, kw_only=True):
     """The credentials to try in turn if ``registry_auth`` is rejected."""
     checks_login: bool = False
     """Whether to check ``registry_auth`` against the registry that it names, instead of resolving ``image``."""
+    checks_registry: bool = False
+    """Whether an operator chose the registry, which then must not resolve to a loopback or link-local address."""
 
 
 class ImageResult(Value, frozen=True, kw_only=True):

@@ -180,6 +180,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """The sources of the bind mounts that the node must not create, each with the node that last had the data."""
     login_ids: tuple[str, ...] = ()
     """The secrets with the stack's and the cluster's logins for the task's image, in the order in which to try them."""
+    checks_registry: bool = False
+    """Whether an operator may have chosen the image's registry, which then must not be loopback or link-local."""
     used_directories: dict[str, float] = {}
     """The sources of the bind mounts that the service has used on any node, each with the time of that use."""
     unpinned_directories: tuple[str, ...] = ()

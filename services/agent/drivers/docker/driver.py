@@ -35,7 +35,7 @@ from swarmbus.agent.drivers.api import (
     TaskBundle,
     Temporary,
 )
-from swarmbus.agent.drivers.docker.attach import EngineError
+from swarmbus.agent.drivers.docker.attach import EngineError, RegistryTimeout
 from swarmbus.agent.drivers.docker.devices import cdi_devices_to_resources
 from swarmbus.agent.drivers.docker.foreign_containers import list_foreign_mounts
 from swarmbus.agent.drivers.docker.images import (
@@ -46,9 +46,10 @@ from swarmbus.agent.drivers.docker.images import (
     is_registry_unreachable,
 )
 from swarmbus.agent.drivers.docker.owned_images import OwnedImages
+from swarmbus.agent.drivers.docker.registry_check import check_registry_address
 from swarmbus.agent.drivers.docker.spec import OPTIONS, TASK_LABEL, standalone_task_id
 from swarmbus.agent.drivers.docker.standalone import StandaloneContainerController
-from swarmbus.agent.drivers.docker.state import LOCAL, LocalVolume, parse_engine_timestamp
+from swarmbus.agent.drivers.docker.state import LOCAL, LocalImage, LocalVolume, parse_engine_timestamp
 from swarmbus.agent.drivers.docker.task import DockerController
 from swarmbus.agent.drivers.host_volumes import select_redirected
 from swarmbus.agent.drivers.task_files import TaskFileStore
@@ -217,8 +218,17 @@ class DockerDriver:
         except EngineError as error:
             if local_image is None or not is_registry_unreachable(error):
                 raise
-            digests = tuple(each.partition("@")[2] for each in local_image.digests or ())
-            raise EngineError(error.message, Details(local_digests=digests)) from None
+            raise _with_local_digests(error, local_image) from None
+
+    async def check_registry(self, image: str) -> None:
+        """Raise SwarmError if an image's registry may be on a loopback or link-local address."""
+        engine = self._require_engine()
+        try:
+            await check_registry_address(image, has_proxy=bool(engine.info and engine.info.https_proxy))
+        except RegistryTimeout as error:
+            if (local_image := await engine.find_image(image)) is None:
+                raise
+            raise _with_local_digests(error, local_image) from None
 
     async def check_login(self, registry_auth: str) -> None:
         """Raise SwarmError unless the registry accepts a login. A rejection has the reason LOGIN_REJECTED."""
@@ -249,7 +259,7 @@ class DockerDriver:
         engine = DockerEngineClient(context.docker_socket, context.node_id, self._changed, context.clock)
         engine.is_task_finished = context.is_task_finished
         self._owned_images = OwnedImages(engine, context)
-        self._images = ImagePuller(self._owned_images, context.clock, engine.find_node_logins)
+        self._images = ImagePuller(self._owned_images, context.clock, engine.find_node_logins, self.check_registry)
         self._engine = engine
         await engine.monitor_engine()
 
@@ -311,3 +321,9 @@ def volume_created_at(volume: LocalVolume) -> float:
 
 def _path_exists(path: str) -> bool:
     return Path(path).exists()
+
+
+def _with_local_digests(error: EngineError, image: LocalImage) -> EngineError:
+    """Return the error for an unreachable registry, with the digests that let a service keep its current image."""
+    digests = tuple(each.partition("@")[2] for each in image.digests or ())
+    return EngineError(error.message, Details(local_digests=digests))

@@ -19,11 +19,13 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
+from functools import partial
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from swarmbus.agent.drivers.api import DriverError, Temporary
-from swarmbus.agent.drivers.docker.attach import RegistryTimeout
+from swarmbus.agent.drivers.docker.attach import EngineError, RegistryTimeout
+from swarmbus.agent.drivers.docker.registry_check import check_registry_address
 from swarmbus.agent.drivers.docker.state import LocalImage
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.model.syntax.image_names import is_immutable_reference, parse_registry_host, split_image
@@ -81,24 +83,40 @@ class _PendingImagePull:
 
 
 class ImagePuller:
-    def __init__(self, store: ImageStore, clock: Clock, find_node_logins: NodeLogins = _find_no_logins) -> None:
+    def __init__(
+        self,
+        store: ImageStore,
+        clock: Clock,
+        find_node_logins: NodeLogins = _find_no_logins,
+        check_registry: Callable[[str], Awaitable[None]] = partial(check_registry_address, has_proxy=False),
+    ) -> None:
         self._store = store
+        self._check_registry = check_registry
         self._find_node_logins = find_node_logins
         self._clock = clock
         self._fetches: WeakValueDictionary[tuple[str, ...], _PendingImagePull] = WeakValueDictionary()
         self._timed_out_at: dict[str, float] = {}
         """The time of each unresponsive registry's last timeout."""
 
-    async def ensure_image(self, image: str, logins: Iterable[str], on_progress: Callable[[str], None]) -> str:
+    async def ensure_image(
+        self, image: str, logins: Iterable[str], on_progress: Callable[[str], None], *, checks_registry: bool = False
+    ) -> str:
         """Ensure that an image is on the node, and return a status message with the digest that its name resolved to.
 
         The message is empty if the name already includes a digest. Concurrent tasks share one pull, because registries
-        rate-limit requests.
+        rate-limit requests. With ``checks_registry``, a loopback or link-local registry gets no request.
         """
         requested_at = self._clock.monotonic()
         local_image, problem = await self._store.find_image(image), ""
         if local_image is None or not (is_immutable_reference(image) or is_local_only(image, local_image)):
-            problem = await self._pull_or_use_local_copy(
+            try:
+                if checks_registry:
+                    await self._check_registry(image)
+            except EngineError as error:
+                if local_image is None:
+                    raise
+                problem = str(error)
+            problem = problem or await self._pull_or_use_local_copy(
                 image, tuple(logins), on_progress, requested_at, has_copy=local_image is not None
             )
             local_image = await self._store.find_image(image)

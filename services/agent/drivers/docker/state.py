@@ -63,6 +63,7 @@ class EngineInfo(msgspec.Struct, frozen=True):
     cgroup_version: str = msgspec.field(default="", name="CgroupVersion")
     security: list[str] | None = msgspec.field(default=None, name="SecurityOptions")
     plugins: dict[str, list[str] | None] = msgspec.field(default_factory=dict, name="Plugins")
+    https_proxy: str = msgspec.field(default="", name="HttpsProxy")
     cdi_dirs: list[str] | None = msgspec.field(default=None, name="CDISpecDirs")
     """The directories that the engine searches for CDI devices. Empty if CDI is disabled."""
     found_devices: list[DiscoveredDevice] | None = msgspec.field(default=None, name="DiscoveredDevices")

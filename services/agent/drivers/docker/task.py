@@ -60,6 +60,7 @@ from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, find_cgroups_of_proce
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
+from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
 from swarmbus.kit.model.status.legacy_text import format_reason
@@ -96,6 +97,7 @@ class DockerController:
         self._host_ports: dict[PortNeed, ChosenPort] = {}
         self._credentials = context.credentials
         self._find_logins = context.find_task_logins
+        self._checks_registry = context.checks_task_registry
         self._free_space = context.free_space
         self._has_lost_image = False
         self._files = files
@@ -524,7 +526,8 @@ class DockerController:
         image, stored = self._bundle.container.image, self._find_logins(self._bundle.id)
         logins = (self._bundle.container.registry_auth, *(stored or ()), self._credentials.find(image))
         try:
-            return await self._images.ensure_image(image, logins, self._on_progress)
+            checks = self._checks_registry(self._bundle.id) and may_resolve_locally(image)
+            return await self._images.ensure_image(image, logins, self._on_progress, checks_registry=checks)
         except api.Temporary:
             raise
         except (api.DriverError, NotFound, ValueError) as error:

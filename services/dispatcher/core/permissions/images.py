@@ -8,6 +8,7 @@ Invariants:
 - The command is rebuilt from validated parts, so nothing else in the user's request reaches the task.
 - A user who is limited to stacks can refer only to those stacks' part of the store, and to the images that their
   services already have or had in an admin's release.
+- An operator can't name a new image on a loopback or link-local address, except in an image store.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from typing import Final
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
 from swarmbus.kit.messages.exec import Act, RunCommand
 from swarmbus.kit.model.networking.route_costs import TASK_PORTS
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.security.registry_addresses import is_local_host, split_registry
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import (
     CLUSTER_IMAGES_PORT,
     STACK_IMAGES_PORT,
@@ -129,6 +131,14 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Coll
     published -= {port.published_port for port in (() if old is None else old.endpoint.ports)}
     if reserved := sorted(published & STORE_PORTS):
         return f"port {reserved[0]} is reserved for the image stores"
+    if spec.task.driver == "docker":
+        # An admin may have chosen a local registry. A one-off task has the image of another service of its stack.
+        stack = spec.annotations.labels.get(STACK_LABEL, "")
+        denials = {
+            image: text for image in list_service_images(spec) if (text := find_registry_denial(image, services))
+        }
+        own = collect_images((x for x in services if get_stack_name(x) == stack), driver="docker") if denials else ()
+        return next((text for image, text in denials.items() if image not in own), "")
     if not is_confined(spec.task):
         return ""
     # Trust only the images of process services. A container's image proves nothing, because an operator can set it to
@@ -141,6 +151,17 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Coll
         if not find_image_stack(image) and image not in known and parse_registry_host(image) not in hosts:
             return f"{image} is not an application in one of the image stores"
     return ""
+
+
+def find_registry_denial(image: str, services: Collection[Service]) -> str:
+    """Return the reason that an operator can't direct a node's requests at an image's registry, or an empty string."""
+    host, port = split_registry(image)
+    if not is_local_host(host):
+        return ""
+    ports = {CLUSTER_IMAGES_PORT, STACK_IMAGES_PORT, *_find_cluster_store_ports(services)}
+    if host in {"127.0.0.1", "localhost"} and port in map(str, ports):
+        return ""
+    return f"only admins can use a registry on a loopback or link-local address, such as {image.partition('/')[0]}"
 
 
 def _find_cluster_store_ports(services: Iterable[Service]) -> frozenset[int]:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import find_service
 from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.permissions.image_logins import find_image_logins, iter_logins
-from swarmbus.dispatcher.core.permissions.images import find_foreign_images
+from swarmbus.dispatcher.core.permissions.images import find_foreign_images, find_registry_denial
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
@@ -102,6 +102,8 @@ def check_login_change(state: StoreState, user: User | None, server: str, stack:
         raise InvalidArgument.at("stack", f"is not in {format_stacks(user)}", stack)
     if user.stacks and any(find_foreign_images(user, (f"{registry}/image",), state.services.values())):
         raise InvalidArgument.at("registry", "has a port that is reserved for the image stores or tasks", registry)
+    if not is_removal and (denial := find_registry_denial(f"{registry}/image", state.services.values())):
+        raise PermissionDenied(denial)
     for service in Protection(state).services:
         images = (each.task.container.image for each in (service.spec, service.previous_spec) if each is not None)
         if get_stack_name(service) == stack and registry in map(get_image_registry, filter(None, images)):

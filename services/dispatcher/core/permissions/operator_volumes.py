@@ -4,6 +4,9 @@ The permission check denies the host volumes that nodes have reported. But a rep
 after the service. The spec doesn't show who wrote it, so an operator's write also stores the names of the service's
 volumes. The leader sends those names with each task, and the node rejects the task if one is a host volume there.
 
+The record also shows that an operator may have chosen the service's registry, whose addresses the node then checks. A
+service with a registry therefore has a record even if it has no volumes.
+
 Invariants:
 
 - The record is written in the same transaction as the operator's change, and lasts as long as the service.
@@ -27,6 +30,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.host_volumes import reports_host_volumes
+from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.status.node_conditions import is_engine_down
 from swarmbus.kit.model.storage.local_volumes import list_volume_sources
@@ -50,7 +54,8 @@ def build_operator_record(view: StoreView, service: Service) -> tuple[Extension 
     """Return the objects that record an operator's change to a service. Names that no version mounts are dropped."""
     known = OPERATOR_VOLUMES.read(view, service.id) or ()
     names = set(list_volume_sources(service.spec.task))
-    if names <= set(known):
+    is_missing = may_resolve_locally(service.spec.task.container.image) and not OPERATOR_VOLUMES.find(view, service.id)
+    if names <= set(known) and not is_missing:
         return ()
     versions = [each.task for each in view.get_spec_versions(service.id).values()]
     if service.previous_spec is not None:
@@ -70,10 +75,20 @@ def list_isolated_volumes(view: StoreView, spec: SpecVersion) -> tuple[str, ...]
     """Return a task's volumes that must not be host volumes. A one-off task also has those of its application."""
     if not spec.task.container.mounts or task_host_access(spec.task):
         return ()
-    original = view.find_service_by_name(spec.annotations.labels.get(ONE_OFF_LABEL, ""))
-    ids = (spec.service_id,) if original is None else (spec.service_id, original.id)
-    names = list_volume_sources(spec.task)
+    ids, names = _list_record_keys(view, spec), list_volume_sources(spec.task)
     return tuple(name for name in names if any(_is_isolated(view, service_id, name) for service_id in ids))
+
+
+def has_operator_registry(view: StoreView, spec: SpecVersion) -> bool:
+    """Return whether a task's node must check the addresses of its image's registry."""
+    ids = _list_record_keys(view, spec) if spec.task.driver == "docker" else ()
+    is_recorded = any(OPERATOR_VOLUMES.find(view, each) or each not in view.services for each in ids)
+    return is_recorded and may_resolve_locally(spec.task.container.image) and not task_host_access(spec.task)
+
+
+def _list_record_keys(view: StoreView, spec: SpecVersion) -> tuple[ServiceId, ...]:
+    original = view.find_service_by_name(spec.annotations.labels.get(ONE_OFF_LABEL, ""))
+    return (spec.service_id,) if original is None else (spec.service_id, original.id)
 
 
 def _is_isolated(view: StoreView, service_id: ServiceId, name: str) -> bool:

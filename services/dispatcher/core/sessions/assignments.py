@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.assignments import list_pinned_volumes, list_required_volumes
 from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories, list_unpinned_sources
 from swarmbus.dispatcher.core.permissions.image_logins import find_task_logins
-from swarmbus.dispatcher.core.permissions.operator_volumes import list_isolated_volumes
+from swarmbus.dispatcher.core.permissions.operator_volumes import has_operator_registry, list_isolated_volumes
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
@@ -349,6 +349,7 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
             each.mount.source: each.use.node_name for each in directories if each.use.node_id != task.node_id
         },
         login_ids=tuple(each.id for each in find_task_logins(view, task, spec)),
+        checks_registry=spec is not None and has_operator_registry(view, spec),
         used_directories={each.mount.source: each.use.since for each in directories},
         unpinned_directories=() if service is None else list_unpinned_sources(service),
     )

@@ -27,6 +27,7 @@ table inet build {{
     type filter hook output priority 0
     ip daddr 169.254.0.0/16 reject
     oif lo accept
+    meta nfproto ipv6 reject
     th dport 53 accept
     tcp dport {{ {ports} }} accept
     ip daddr {{ {node} }} reject
