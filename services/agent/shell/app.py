@@ -54,6 +54,7 @@ from swarmbus.kit.model.objects import NodeDescription
 from swarmbus.kit.model.security.host_volumes import build_host_volume_report
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
 from swarmbus.kit.model.typed_data.node_reports import (
+    FAILED_PROCESSES,
     HAS_FULL_DISK,
     HOST_FIREWALL,
     HOST_SUBNETS,
@@ -262,6 +263,7 @@ class AgentApp(DeferredReadinessMixin):
             has_firewall=not self._firewall.problem,
         )
         description = HAS_FULL_DISK.add(description, bool(self._disks.full_paths))
+        description = FAILED_PROCESSES.add(description, self._runtime.node.facts.failed_processes)
         description = LAST_DOWNTIME.add(description, self._downtime.last)
         description = TUNNEL.add(description, self._overlay.tunnel_report)
         description = HOST_FIREWALL.add(description, self._host_firewall.report)
@@ -347,6 +349,8 @@ class AgentApp(DeferredReadinessMixin):
             had_expired = 0.0 < before.not_after < self._runtime.clock.wall() and facts.not_after != before.not_after
             if facts.role is not before.role or had_expired:
                 self._session.restart("the node has a new certificate")
+            if facts.failed_processes != before.failed_processes:
+                self._session.check_description()
             before = facts
 
     async def _watch_drivers(self) -> None:

@@ -12,12 +12,14 @@ import os
 import re
 
 from swarmbus.client.socket import SOCKET_VARIABLE
+from swarmbus.kit.errors import SwarmError
 
 UNIX_SOCKETS = "/proc/net/unix"
 CONTROL_SOCKET = "/control.sock"
 SUPERVISOR_SOCKET = "/run/supervisor.sock"
 MAX_LISTED_SOCKETS = 3
 """The maximum number of other clusters' sockets to list."""
+STATUS_TIMEOUT_S = 2.0
 _LISTENER = re.compile(r"\S+ \S+ \S+ 00010000 \S+ \S+ +\S+ (.+)")
 """Matches a listening socket's row in ``/proc/net/unix``.
 
@@ -39,6 +41,22 @@ def find_starting_or_locked_nodes() -> list[str]:
     serving = {path.removesuffix(CONTROL_SOCKET) for path in find_control_sockets()}
     supervisors = filter(_is_trusted_socket, _find_listening_sockets(SUPERVISOR_SOCKET))
     return [path for each in supervisors if (path := each.removesuffix(SUPERVISOR_SOCKET)) not in serving]
+
+
+def is_node_locked(state_dir: str) -> bool:
+    """Return whether the supervisor of this state directory reports that it is waiting for the unlock key."""
+    import asyncio  # noqa: PLC0415 - slow to import, as is the bus
+
+    from swarmbus.cli.node.progress import open_cli_message_bus, query_status  # noqa: PLC0415
+
+    async def read_state() -> str:
+        async with open_cli_message_bus() as bus, asyncio.timeout(STATUS_TIMEOUT_S):
+            return (await query_status(bus, state_dir + SUPERVISOR_SOCKET)).state
+
+    try:
+        return asyncio.run(read_state()) == "locked"
+    except (SwarmError, OSError):
+        return False
 
 
 def _is_trusted_socket(socket: str) -> bool:

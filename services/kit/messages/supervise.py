@@ -62,6 +62,8 @@ class Facts(Value, frozen=True, kw_only=True):
     """This manager's unlock keys, newest first. Only the raft process receives them."""
     founding: BootstrapOptions = BootstrapOptions()
     """The settings for a cluster that hasn't been created yet. Only its first ca process receives them."""
+    failed_processes: tuple[str, ...] = ()
+    """The node's processes that have failed permanently or keep crashing. Only the agent receives them."""
 
 
 class Order(Value, frozen=True, kw_only=True):

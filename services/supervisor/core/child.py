@@ -20,6 +20,8 @@ BACK_OFF_FIRST_S = 0.1
 BACK_OFF_MAX_S = 15.0
 STEADY_S = 10.0
 """If a child exits after running for at least this long, it is restarted immediately, and its backoff is reset."""
+CRASH_LOOP_FAILURES = 3
+"""The number of consecutive failures after which a child that isn't serving counts as failed."""
 STOP_GRACE_S = 10.0
 """The time between SIGTERM and SIGKILL. It is longer than a child's own shutdown timeout."""
 UNRESPONSIVE_FIRST_S = 10.0
@@ -163,6 +165,12 @@ class ChildStateMachine:
         actions = self._dispatch_event(now, event)
         self.check_invariants()
         return actions
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the child has failed permanently, or keeps crashing."""
+        is_restarting = self.state in {ChildState.STARTING, ChildState.BACKING_OFF}
+        return self.state is ChildState.FAILED or (is_restarting and self._failures >= CRASH_LOOP_FAILURES)
 
     def _dispatch_event(self, now: float, event: ChildEvent) -> list[ChildAction]:
         match event:

@@ -46,7 +46,7 @@ class ManagerAutolock:
             except PermissionDenied as error:
                 raise FailedPrecondition(str(error)) from None
         if self.is_locked:
-            self._log.warning("node is locked", remedy="supervisor unlock --state-dir DIR")
+            self._log.warning("node is locked", remedy=f"supervisor unlock --state-dir {self._layout.state_dir}")
             self._facts.changes.notify_all()
         while self.is_locked:
             await self._facts.changes.wait()

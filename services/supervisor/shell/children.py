@@ -148,6 +148,10 @@ class ChildProcesses:
     def ready(self) -> frozenset[str]:
         return frozenset(name for name, child in self._children.items() if child.state is ChildState.READY)
 
+    @property
+    def failed(self) -> tuple[str, ...]:
+        return tuple(sorted(name for name, child in self._children.items() if child.has_failed))
+
     def statuses(self) -> tuple[ProcessStatus, ...]:
         return tuple(
             ProcessStatus(

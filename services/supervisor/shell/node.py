@@ -176,7 +176,7 @@ class Node:
             run_dir=self._layout.run_dir,
             environment=child_environment(children_settings(settings), self._release),
             lock=self._children_lock,
-            changed=self._facts.changes.notify_all,
+            changed=self._on_children_changed,
             on_fatal=self._on_child_fatal,
             command=command,
             fork_server=fork_server,
@@ -614,6 +614,10 @@ class Node:
 
     def _socket(self, process: str) -> str:
         return str(self._layout.run_dir / f"{process}.sock")
+
+    def _on_children_changed(self) -> None:
+        self._facts.failed_processes = self._children.failed
+        self._facts.changes.notify_all()
 
     def _on_child_fatal(self, code: ExitCode, reason: str) -> None:
         self._log.error("stopping node after a fatal error", cause=reason)

@@ -44,6 +44,7 @@ class NodeFacts:
         self.bootstrap_settings = BootstrapOptions()
         """The initial settings for the ca of a new cluster. After bootstrap, the store is authoritative."""
         self.managers: tuple[ManagerPeer, ...] = ()
+        self.failed_processes: tuple[str, ...] = ()
         self._certificates = certificates
         self._remote_addr = remote_addr
         self._serial = 0
@@ -94,6 +95,8 @@ class NodeFacts:
         match child:
             case "raft":
                 return msgspec.structs.replace(self._facts, unlock_keys=self.unlock_keys)
+            case "agent":
+                return msgspec.structs.replace(self._facts, failed_processes=self.failed_processes)
             case "ca":
                 return msgspec.structs.replace(self._facts, founding=self.bootstrap_settings)
             # Withhold the node's key from a feature's process, which uses only local sockets. Setting

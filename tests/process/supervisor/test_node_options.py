@@ -1,4 +1,4 @@
-"""Starts a real node with relative paths, and again without its options."""
+"""Starts real nodes with relative paths, without their options, and with options that keep them from serving."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts.ports import free_remote_api
-from tests.support.nodes.swarm import SUPERVISOR, clean_environment, run_supervisor, run_swarmctl
+from tests.support.nodes.swarm import SUPERVISOR, Swarm, clean_environment, run_supervisor, run_swarmctl
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = pytest.mark.process
@@ -34,3 +34,17 @@ def test_node_remembers_options_with_relative_paths_and_stops_on_interrupt(tmp_p
             node.wait(scaled(60))
             run_supervisor("down", "--tasks", "-d", str(state))
         assert (node.returncode, "Traceback" in log.read_text()) == (0, False)
+
+
+def test_swarmctl_reports_failed_process_and_locked_manager(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        node = swarm.node("n1").start("--autolock", "--listen-http", f"unix://{tmp_path}/missing/too/{'x' * 120}")
+
+        def explain() -> str:
+            return run_swarmctl("-s", node.control_socket, "why").stdout
+
+        wait_until(lambda: "node n1: its web process has failed" in explain(), explain)
+        node.stop()
+        node.start(wait=False).wait_log("node is locked")
+        hint = run_swarmctl("-s", node.control_socket, "node", "ls").stderr
+        assert f"the manager is locked: run `supervisor unlock --state-dir {node.state_dir}`" in hint

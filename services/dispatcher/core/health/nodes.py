@@ -57,7 +57,7 @@ from swarmbus.kit.model.status.node_status_messages import (
 )
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_size
-from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.typed_data.node_reports import FAILED_PROCESSES, HOST_FIREWALL
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
@@ -98,8 +98,21 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
         yield _build_engine_issue(node)
     if not is_node_down(node):
         yield from _find_disk_space_issues(context, node)
+        yield from _find_process_issues(node)
         yield from _find_forwarding_issues(context, node)
         yield from find_site_issues(context, node)
+
+
+def _find_process_issues(node: Node) -> Iterator[Issue]:
+    name = node.name or node.id
+    for process in FAILED_PROCESSES.read(node):
+        remedy = suggest(
+            f"find the cause in the log of {name}, such as with ",
+            host_command("journalctl -u swarmbus -p err"),
+            ", fix it, and restart the node",
+        )
+        issue = _build_node_issue("node", node, BAD, 0.0, f"node {name}: its {process} process has failed", remedy)
+        yield replace(issue, id=f"{node.id}:process-{process}")
 
 
 def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue]:

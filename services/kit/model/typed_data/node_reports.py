@@ -11,6 +11,8 @@ from swarmbus.kit.model.typed_data.keys import REPORT_PREFIX, ReportKey, declare
 from swarmbus.kit.model.typed_data.report_types import Downtime, NodeCapability, TunnelReport
 
 CAPABILITIES: Final = ReportKey(legacy_forms.CAPABILITIES)
+FAILED_PROCESSES: Final[ReportKey[tuple[str, ...]]] = declare_report("failed-processes", tuple[str, ...], ())
+"""The node's own processes that have failed permanently or keep crashing."""
 HAS_FULL_DISK: Final = ReportKey(legacy_forms.HAS_FULL_DISK)
 HOST_FIREWALL: Final = ReportKey(legacy_forms.HOST_FIREWALL)
 HOST_SUBNETS: Final = ReportKey(legacy_forms.HOST_SUBNETS)
