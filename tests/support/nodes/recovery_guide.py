@@ -87,7 +87,6 @@ class Admin:
         self.token_file = directory / "join-token"
         self.followed: set[tuple[str, str]] = set()
         """The section and text of each command that has run."""
-        self._join_options: dict[str, tuple[str, ...]] = {}
 
     # -- the guide's commands
 
@@ -135,8 +134,7 @@ class Admin:
         self.followed.add((section, command))
         known = {"MANAGER:4242": self.manager.remote_api, "FILE": str(self.token_file)}
         if host is not None:
-            options = shlex.join(self._join_options.get(host.name, ()))
-            known |= {"DIR": str(host.state_dir), "NODE": host.name, "HOST:4242": host.remote_api, "…": options}
+            known |= {"DIR": str(host.state_dir), "NODE": host.name, "HOST:4242": host.remote_api}
         known |= values
         placeholders = "|".join(map(re.escape, known))
         return re.sub(rf"(?<![\w-])({placeholders})(?![\w-])", lambda match: known[match[0]], command)
@@ -172,10 +170,9 @@ class Admin:
         return self.manager
 
     def join(self, name: str, role: str = "worker") -> SwarmNode:
-        """Start a node that joins the cluster. Its usual options include the manager's address."""
-        self._join_options[name] = ("--join-addr", self.manager.remote_api)
+        """Start a node that joins the cluster."""
         token = self.swarm.token(role, self.manager)
-        node = self.swarm.node(name).start(*self._join_options[name], "--join-token", token)
+        node = self.swarm.node(name).start("--join-addr", self.manager.remote_api, "--join-token", token)
         self.wait_for_state(node, "Ready")
         return node
 
@@ -217,7 +214,7 @@ class Admin:
 @contextmanager
 def follow_guide(directory: Path, sections: Mapping[str, int]) -> Iterator[Admin]:
     """Provide an admin, who must run every command in the blocks of these sections."""
-    environment = {"SWARMBUS_ELECTION_TICK": str(round(scaled(ELECTION_TICKS)))}
+    environment = {"SWARMBUS_ELECTION_TICK": str(round(scaled(ELECTION_TICKS))), "SWARMBUS_RESET_OPTIONS": "false"}
     with tempfile.TemporaryDirectory() as sockets, Swarm(directory, environment) as swarm:
         Path(sockets).chmod(0o755)
         admin = Admin(swarm, directory, Path(sockets))
