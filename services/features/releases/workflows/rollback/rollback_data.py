@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.rollback_data import (
     RESTORE_FLAG,
@@ -17,6 +20,7 @@ from swarmbus.kit.model.rollback_data import (
     keep_current_data,
 )
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.writers import (
     is_long_running,
     is_same_program,
@@ -25,6 +29,9 @@ from swarmbus.kit.model.workloads.writers import (
     map_written_data,
 )
 from swarmbus.operations.current_data import fetch_current_data
+
+_FAILED_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED})
+_WORKING_STATES = frozenset({TaskState.RUNNING, TaskState.SHUTDOWN})
 
 
 class RollbackGuard:
@@ -41,15 +48,37 @@ class RollbackGuard:
         current, is_fixed = await fetch_current_data(self._context, service, spec)
         target = spec if self._has_consent else keep_current_data(spec, current, is_fixed)
         if target != spec:
-            self._skipped_changes.append(f"{service.name} would {describe_data_change(current, spec)}")
+            change = describe_data_change(current, spec)
+            self._skipped_changes.append(f"{service.name} would {change} and lack the data that it has written since")
         if warning := describe_rollback_data(current, spec, target, self._remedy):
             self._context.output.print_to_stderr(f"warning: {warning}")
-        return target
+        return target if self._has_consent else await self._keep_database_image(service, target)
+
+    async def _keep_database_image(self, service: Service, spec: ServiceSpec) -> ServiceSpec:
+        """Return a restored spec with a database's current image, because an earlier one may damage converted files.
+
+        If the current image only fails, as when it rejects the files of an earlier major version, the rollback is the fix.
+        """
+        image = service.spec.task.container.image
+        if locate_database(service.spec) is None or not may_have_converted_data(spec, service.spec):
+            return spec
+        found = await self._context.client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
+        versions = {each.version for each in found.specs if each.task.container.image == image}
+        states = {each.status.state for each in found.tasks if each.spec_version in versions}
+        if states & _FAILED_STATES and not states & _WORKING_STATES:
+            return spec
+        change = f"{service.name} would run an earlier image on data that its current one may have converted"
+        self._skipped_changes.append(change)
+        self._context.output.print_to_stderr(
+            f"warning: {service.name} keeps its image, which may have converted its data; to restore the earlier "
+            f"one, {self._remedy}"
+        )
+        return replace(spec, task=replace(spec.task, container=replace(spec.task.container, image=image)))
 
     def check(self, steps: Sequence[ServiceStep]) -> None:
         """Raise FailedPrecondition if the steps return to earlier data under another name, or restore nothing else."""
         if self._skipped_changes and all(each.spec is None or each.verb is PlanAction.LEAVE for each in steps):
-            raise self._build_error(f"{self._skipped_changes[0]} and lack the data that it has written since")
+            raise self._build_error(self._skipped_changes[0])
         running = [each.old for each in steps if each.old is not None and is_long_running(each.old)]
         in_use = {data for each in running for data in map_written_data(each)}
         leaving = [each for each in steps if each.old in running and not (each.spec and is_long_running(each.spec))]
