@@ -12,7 +12,6 @@ from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.security.secret_fingerprints import (
     FINGERPRINT,
     REDACTED_FINGERPRINT,
-    is_content_rejected,
     matches_fingerprint,
     without_fingerprints,
 )
@@ -56,9 +55,6 @@ def plan_secret_or_config_changes(
             verb, why = "rotate", "it becomes admin-only, and an operator could have chosen its current data"
         elif verb == "rotate" and labels.get(FINGERPRINT) == REDACTED_FINGERPRINT:
             verb, why = "leave", "it is a system secret, and only an admin can compare it with the file or rotate it"
-        elif verb == "rotate" and is_content_rejected(labels, payload.data):
-            retry = f"swarmctl {payload.noun} rotate {payload.name} FILE"
-            verb, why = "leave", f"a service failed to start with this content; to retry, run: {retry}"
         steps.append(ObjectDeployStep(verb=verb, noun=payload.noun, name=payload.name, why=why))
     return (*steps, *(ObjectDeployStep(verb="remove", noun=noun, name=name) for noun, name in sorted(gone)))
 

@@ -2,7 +2,7 @@
 
 A rotation succeeds or fails as a whole. It fails if a service's update fails and the new version was the only change in
 that update. The previous version then becomes current again, and all other services that switched are rolled back too.
-The failed version's content is marked as rejected, so that the next stack deployment doesn't reintroduce it.
+The failed version's content is marked as rejected, so that ``why`` can name the secret to rotate again.
 
 Invariants:
 
