@@ -303,7 +303,10 @@ def test_second_deployment_does_not_stop_running_migration(keys: dict[str, Any])
         await user.deploy("-d", migrate=program(keys, RUN_S=90, V=4))
         await user.wait_for_run("migrate:4")
         await asyncio.sleep(5)
-        assert "and this one stops it" in await user.deploy("-d", migrate=program(keys, RUN_S=1, V=5))
+        output = await user.deploy("-d --timeout 10s", 6, migrate=program(keys, RUN_S=1, V=5))
+        assert "run `swarmctl service rm shop_migrate`, and deploy again" in output
+        await user.run("service rm shop_migrate")
+        await user.deploy(migrate=program(keys, RUN_S=1, V=5))
 
     check(scenario)
 

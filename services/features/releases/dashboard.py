@@ -282,7 +282,7 @@ class StackHandlers:
             raise FailedPrecondition(
                 f"a service of stack {wanted.stack} has changed since the preview: preview the changes again"
             )
-        running = self._context.run_command(request, ("stack", *command, "--detach", "--keep-order"), file)
+        running = self._context.run_command(request, ("stack", *command, "--detach"), file)
         return await asyncio.shield(self._owner.spawn(command[0], running))
 
     async def _list_history(self, stack: str) -> Sequence[Release] | None:

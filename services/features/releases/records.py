@@ -157,7 +157,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     is_path_chosen: bool = False
     """Whether the user chose ``check_path``. Earlier versions don't set this field; see ``has_chosen_path``."""
     is_detached: bool = False
-    """Whether the user requested to change the services immediately, so a running migration is stopped with a warning."""
+    """Unused. Stored plans and clients of 0.5.0 have this field."""
     backups: bytes = b""
     """The stack's ``x-backup`` settings, in the encoding of the feature that defines that key."""
     pruned: tuple[tuple[str, str], ...] = ()

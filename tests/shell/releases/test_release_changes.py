@@ -98,11 +98,11 @@ def test_release_is_rejected_after_newer_one(run: Any) -> None:
     run(test)
 
 
-def test_detached_rollback_that_keeps_order_removes_services_last(run: Any) -> None:
+def test_detached_rollback_removes_services_last(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await deploy(blog, render(web="v1"))
         await deploy(blog, render(web="v2", api="v2"))
-        await roll_back(blog, "1", prune=True, wait=False, keeps_order=True)
+        await roll_back(blog, "1", prune=True, wait=False)
         plan = (await blog.client.releases.get("blog", 3)).plan
         assert [each.name for each in plan.removals] == ["blog_api"]
         await blog.wait_for_outcome()

@@ -746,7 +746,7 @@ def test_leader_keeps_order_after_detached_client_has_left(run: Any) -> None:
     async def test(blog: Blog) -> None:
         web = {"image": "v1", "depends_on": {"job": {"condition": "service_completed_successfully"}}}
         context = Context(blog.client, CallbackReporter(None))
-        options = DeployOptions(name="blog", wait=False, keeps_order=True)
+        options = DeployOptions(name="blog", wait=False)
         content = render(web=web, job={"image": "v1", "deploy": {"mode": "replicated-job"}})
         await Deployment(context, options, DeploymentObserver()).run(
             await load_stack(context, [("a", content)], options)

@@ -192,16 +192,13 @@ def test_interpolation_can_ignore_shell_variables(
     assert services(served)["s_web"].spec.task.container.env == ("SIZE=small", "MADE=here")
 
 
-@pytest.mark.parametrize(("flags", "created"), [((), {"s_job", "s_web"}), (("--keep-order",), {"s_job"})])
-def test_detached_deployment_waits_for_jobs_only_with_keep_order(
-    served: ControlServer, tmp_path: Path, flags: tuple[str, ...], created: set[str]
-) -> None:
+def test_detached_deployment_waits_for_jobs(served: ControlServer, tmp_path: Path) -> None:
     served.runs_tasks = False
     file = tmp_path / "stack.yaml"
     needs = "depends_on: {job: {condition: service_completed_successfully}}"
     file.write_text(f"services: {{web: {{image: x, {needs}}}, job: {{image: x, deploy: {{mode: replicated-job}}}}}}")
-    code = main(["stack", "deploy", "-d", *flags, "--timeout=100ms", "-c", str(file), "s"])
-    assert (code, set(services(served))) == (CommandExitCode.TIMED_OUT if flags else 0, created)
+    code = main(["stack", "deploy", "-d", "--timeout=100ms", "-c", str(file), "s"])
+    assert (code, set(services(served))) == (CommandExitCode.TIMED_OUT, {"s_job"})
 
 
 def test_changing_verify_key_is_planned_and_neither_replaces_tasks_nor_reruns_job(

@@ -172,14 +172,9 @@ def _add_dashboard_flags(parser: CommandParser) -> None:
     parser.add_argument("--follows", type=int, help=argparse.SUPPRESS)
 
 
-def _add_keep_order_flag(parser: CommandParser) -> None:
-    add_boolean_flag(parser, "--keep-order", help="with --detach, still change services only after their jobs succeed")
-
-
 def _add_deploy_arguments(parser: CommandParser) -> None:
     _add_stack_option_arguments(parser)
     add_deploy_wait_flags(parser)
-    _add_keep_order_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, as stack plan does, without deploying")
     add_build_flags(parser)
     _add_update_runtimes_flag(parser)
@@ -204,9 +199,7 @@ def add_source_deploy_flags(parser: CommandParser) -> None:
 
 
 def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> None:
-    add_boolean_flag(
-        parser, "-d", "--detach", help="exit once the services are changed; the cluster verifies the release"
-    )
+    add_boolean_flag(parser, "-d", "--detach", help="exit early; the cluster finishes and verifies the release")
     add_boolean_flag(parser, "-q", "--quiet", help="wait without showing progress")
     parser.add_argument(
         "--timeout",
@@ -327,7 +320,7 @@ async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandE
 
     if flags.dry_run:
         return await _show_stack_plan(context, flags)
-    deployment = create_deployment(context, flags, replace(_build_deploy_options(flags), keeps_order=flags.keep_order))
+    deployment = create_deployment(context, flags, _build_deploy_options(flags))
     async with report_rejection(deployment, flags.name or flags.stack):
         sources = _read_compose_files(context, flags)
     plan = await deploy_sources(deployment, sources)
@@ -343,7 +336,6 @@ def _add_rollback_arguments(parser: CommandParser) -> None:
     add_restore_volumes_flag(parser)
     _add_drop_settings_flag(parser)
     add_deploy_wait_flags(parser, is_app=True)
-    _add_keep_order_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show the changes and warnings without rolling back")
     parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", "--failure-action", with_flag="--dry-run")
     _add_dashboard_flags(parser)
@@ -364,7 +356,6 @@ async def _roll_back_stack(context: Context, flags: argparse.Namespace) -> Comma
         prune=flags.prune,
         drops_settings=flags.drop_settings,
         restores_volumes=flags.restore_volumes,
-        keeps_order=flags.keep_order,
         follows=flags.follows,
     )
     deployment = create_deployment(context, flags, options, is_app=True)

@@ -49,15 +49,12 @@ class EarlierRuns:
             ended = (each for each in tasks if each.status.state.terminal)
             if not running or (not is_unscheduled_job(spec) and was_running_continuously(spec, ended)):
                 continue
-            if get_completion(spec, tasks) is Completion.ONCE and not self._plan.is_detached:
+            if get_completion(spec, tasks) is Completion.ONCE:
                 self._awaited |= dict.fromkeys((each.id for each in running), name)
                 yield Note(f"{name} is still running from an earlier deployment; waiting for it to finish")
-                yield Note(f"  hint: to stop it instead, {self._suggest_stop(name)}")
+                yield Note(f"  hint: to stop it instead, {_suggest_stop(name)}")
             elif not is_server(spec) or runs_to_completion(spec, tasks):
                 yield _warn_about_stop(name)
-
-    def _suggest_stop(self, name: str) -> str:
-        return f"run `swarmctl service rm {name}`, and deploy again" if self._plan.is_app else "deploy with --detach"
 
     def is_waiting(self, now: float, snapshot: Snapshot, out: list[Action]) -> bool:
         """Return whether a task is still awaited. Raises DeadlineExceeded if it has run for too long."""
@@ -73,9 +70,13 @@ class EarlierRuns:
             error = DeadlineExceeded(
                 f"no service was changed, because {name} is still running from an earlier deployment"
             )
-            error.add_note(f"deploy again when it has finished; to stop it instead, {self._suggest_stop(name)}")
+            error.add_note(f"deploy again when it has finished; to stop it instead, {_suggest_stop(name)}")
             raise error
         return bool(self._awaited)
+
+
+def _suggest_stop(name: str) -> str:
+    return f"run `swarmctl service rm {name}`, and deploy again"
 
 
 def _warn_about_stop(name: str) -> Note:

@@ -51,4 +51,4 @@ async def release_build(
     plan = replace(plan, steps=tuple(sorted(steps, key=lambda each: len(each.after))))
     plan = await admit_plan(context.client, plan, StackFile(name=app, services=()), None)
     release = replace(release, steps=to_release_steps(plan.steps), built=tuple(built), is_app=True)
-    await deployment.release(release, release_job=f"{app}_{RELEASE}")
+    await deployment.release(release)

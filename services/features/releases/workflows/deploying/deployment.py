@@ -48,7 +48,6 @@ from swarmbus.features.releases.workflows.planning.build import (
     warn_about_files,
 )
 from swarmbus.features.releases.workflows.planning.drift import find_manual_changes
-from swarmbus.features.releases.workflows.planning.order import find_release_job
 from swarmbus.features.releases.workflows.planning.plan import (
     DeploymentPlan,
     ServiceStep,
@@ -239,7 +238,7 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        is_applied = await self._start(release, find_release_job(file), pack_builds(file, programs, logs))
+        is_applied = await self._start(release, pack_builds(file, programs, logs))
         if app is not None or list_stopped_processes(release):
             await self._report_task_data(file.name)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
@@ -253,8 +252,8 @@ class Deployment:
     async def _prune(self, plan: DeploymentPlan, release: ReleasePlan) -> DeploymentPlan:
         """Remove the objects that the stack no longer has, and return the plan with the outcome."""
         removed = self.status.pruned
-        if removed is None:  # With --detach, try now. The leader tries again once the old tasks have stopped.
-            is_left = self.options.keeps_order and self._is_finished_by_leader
+        if removed is None:  # With --detach, the leader removes them once the new version is verified.
+            is_left = not self.options.wait and self._is_finished_by_leader
             removed = release.pruned if is_left else await prune_objects(self.context, release.pruned)
         left = set(release.pruned) - set(removed)
         payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
@@ -290,9 +289,9 @@ class Deployment:
             note("warning: no service bundles a runtime; for databases, run `swarmctl db update-engines`")
         return runtimes
 
-    async def release(self, plan: ReleasePlan, *, release_job: str = "") -> bool:
+    async def release(self, plan: ReleasePlan) -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""
-        is_applied = await self._start(await protect_task_data(self.context, plan, self.options), release_job)
+        is_applied = await self._start(await protect_task_data(self.context, plan, self.options))
         if list_stopped_processes(plan):
             await self._report_task_data(plan.stack)
         return is_applied
@@ -302,8 +301,8 @@ class Deployment:
             with suppress(SwarmError):
                 await part.report_after_release(self.context, stack)
 
-    async def _start(self, plan: ReleasePlan, release_job: str, builds: Sequence[BuildRecord] = ()) -> bool:
-        context, plan = self.context, await self._with_check_path(self._with_options(plan, release_job))
+    async def _start(self, plan: ReleasePlan, builds: Sequence[BuildRecord] = ()) -> bool:
+        context, plan = self.context, await self._with_check_path(self._with_options(plan))
         plan = replace(plan, public_hosts=await find_public_hosts(context, plan.specs.values()))
         context.output.on_interrupt = (
             f"interrupted: run `swarmctl stack history {plan.stack}` to see whether the release started"
@@ -346,27 +345,19 @@ class Deployment:
                 services = await list_stack_services(self.context, plan.stack)
                 await self._reachability.check(services, is_running=self.options.wait)
 
-    def _with_options(self, plan: ReleasePlan, release_job: str) -> ReleasePlan:
+    def _with_options(self, plan: ReleasePlan) -> ReleasePlan:
         options, steps = self.options, plan.steps
-        if options.wait or (options.keeps_order and plan.is_rollback):
-            count = sum(1 for _ in takewhile(lambda step: step.spec is None, reversed(steps)))
-            plan = replace(plan, steps=steps[: len(steps) - count], removals=steps[len(steps) - count :])
-        elif not plan.is_app and not options.keeps_order:
-            plan = replace(plan, steps=tuple(replace(step, needs=(), after_backing=()) for step in steps))
-        elif plan.is_app and plan.previous_variables is None:
-            waits = (tuple(each for each in step.needs if release_job in (step.name, each.service)) for step in steps)
-            plan = replace(
-                plan, steps=tuple(replace(step, needs=after) for step, after in zip(steps, waits, strict=True))
-            )
+        count = sum(1 for _ in takewhile(lambda step: step.spec is None, reversed(steps)))
         return replace(
             plan,
+            steps=steps[: len(steps) - count],
+            removals=steps[len(steps) - count :],
             rolls_back=plan.is_app or plan.is_rollback if options.rolls_back is None else options.rolls_back,
             timeout_s=options.timeout_s,
             idle_s=options.idle_s,
             watch_s=plan.watch_s if options.watch_s is None else options.watch_s,
             quiet=options.quiet,
             follows=options.follows,
-            is_detached=not (options.wait or options.keeps_order or plan.is_app),
         )
 
     async def _with_check_path(self, plan: ReleasePlan) -> ReleasePlan:
@@ -404,7 +395,8 @@ class Deployment:
         if not self.options.wait and (plan.backups or plan.pruned):
             stored = (await self.context.client.releases.get(release.stack, release.number)).plan
             self._is_finished_by_leader = stored is not None and bool(stored.backups or stored.pruned)
-        leaves_jobs = self.options.keeps_order and self._is_finished_by_leader
+        # An application's deployment also waits, to report the outcome of its release command.
+        leaves_jobs = self._is_finished_by_leader and (plan.is_rollback or not plan.is_app)
 
         def is_shown(event: ReleaseEvent) -> bool:
             return self.options.wait or not (event.is_verifying or (leaves_jobs and event.waits_for))
@@ -417,6 +409,11 @@ class Deployment:
                 replay.show(event)
             is_applied = len(events) < len(reply.events) or self.status.applied == len(plan.steps)
             if not self.options.wait and is_applied:
+                if len(events) < len(reply.events) and (awaited := reply.events[len(events)].waits_for):
+                    self.context.output.print_to_stderr(
+                        f"the cluster changes the remaining services if {awaited} succeeds; run `swarmctl stack "
+                        f"history {release.stack}` to see the outcome"
+                    )
                 errors = tuple(each for each in self.status.errors if not each.service and each.code != Code.CONFLICT)
                 self.status = ReleaseStatus(
                     applied=len(plan.steps), has_backups=self._is_finished_by_leader, errors=errors

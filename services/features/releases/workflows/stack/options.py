@@ -54,8 +54,6 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     build_secrets: tuple[str, ...] = ()
     no_cache: bool = False
     wait: bool = True
-    keeps_order: bool = False
-    """Whether services wait for their jobs even without ``wait``, as in a deployment from the dashboard."""
     timeout_s: float | None = None
     rolls_back: bool | None = None
     """Whether a failure rolls back all services. None means that it does only for a source directory."""
