@@ -1,4 +1,4 @@
-"""Serves the release methods, and runs the active releases while this manager is the leader."""
+"""Serves the release methods. While this manager is the leader, runs the active releases and the checks of canaries."""
 
 from __future__ import annotations
 
@@ -12,9 +12,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.shell.controller_part import ControllerDependencies, ControllerPart
-from swarmbus.dispatcher.shell.leader_runner import EVENTS_PER_REPLY_MAX, RETRY_S, EventLog, LeaderRunner
+from swarmbus.dispatcher.shell.leader_runner import (
+    EVENTS_PER_REPLY_MAX,
+    RETRY_S,
+    EventLog,
+    LeaderRunner,
+    connect_as_client,
+)
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller
 from swarmbus.features.releases import messages
 from swarmbus.features.releases.core import control as rules
@@ -34,11 +41,15 @@ from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import PermissionDenied, SwarmError
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ResourceId
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.transient import is_transient
+from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.kit.store.replica import ChangeBatch
 
 SLOTS_MAX: Final = 200
+CANARY_POLL_S: Final = 1.0
 
 
 class _ReleaseOutput(DeploymentObserver):
@@ -73,6 +84,7 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
     def __init__(self, requests: RequestProcessor, control_socket: str) -> None:
         super().__init__("release", requests, control_socket)
         self._superseded: dict[ResourceId, set[str]] = defaultdict(set)
+        self._canary_changed = asyncio.Event()
         requests.table.on_call(messages.START_RELEASE, self._start)
         requests.table.on_call(messages.REPORT_REJECTION, self._record_rejection)
         requests.table.on_call(messages.FOLLOW_RELEASE, self._follow)
@@ -80,6 +92,41 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
         requests.read(messages.LIST_RELEASES, self._list)
         requests.table.on_call(messages.SAVE_BUILD, self._save_build)
         requests.table.on_call(messages.LIST_BUILDS, self._list_builds)
+
+    def on_store_changes(self, batch: ChangeBatch) -> None:
+        super().on_store_changes(batch)
+        if any(isinstance(event.new, Service) and get_canary_status(event.new) for event in batch.events):
+            self._canary_changed.set()
+
+    async def run_as_leader(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._run_canary_checks(), name="canary-checks")
+            await super().run_as_leader()
+
+    async def _run_canary_checks(self) -> None:
+        """Perform the checks that the canary loop requests, whichever client started the update."""
+        async with TaskOwner("canary-checks") as owner:
+            while True:
+                self._canary_changed.clear()
+                while any(map(get_canary_status, self._state.services.values())):
+                    loop = self._requests.leader.build_issue_context().canaries
+                    for check in () if loop is None else loop.take_checks():
+                        owner.spawn(check.service.id, self._check_canary(check))
+                    await asyncio.sleep(CANARY_POLL_S)
+                await self._canary_changed.wait()
+
+    async def _check_canary(self, check: CanaryCheck) -> None:
+        from swarmbus.features.releases.core.canary_checks import find_check_plan, list_canary_ports  # noqa: PLC0415
+        from swarmbus.features.releases.workflows.rollout.canary_check import check_canary  # noqa: PLC0415
+
+        try:
+            plan = find_check_plan(self._state, check.service)
+            ports = list_canary_ports(self._state, check.service, plan)
+            async with connect_as_client(self._requests, self._control_socket) as context:
+                check.result = await check_canary(context, check, plan, ports)
+        except Exception as error:  # noqa: BLE001 - a bug in one check must not stop the leader again and again
+            known = self._to_swarm_error(error, check.service.name)
+            check.result = CheckResult(CheckOutcome.UNCLEAR, f"its check could not be sent: {known.message}")
 
     async def _start(self, context: Context, request: messages.StartReleaseRequest) -> messages.ReleaseReply:
         requests, state = self._requests, self._state

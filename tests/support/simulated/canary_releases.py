@@ -16,6 +16,7 @@ from math import erf, exp, log, sqrt
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
+from swarmbus.dispatcher.core.canary.observation import CheckOutcome, CheckResult
 from swarmbus.kit.messages.service_load import CanaryCounts, ResponseCounts, ServiceTraffic
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
@@ -80,6 +81,8 @@ class CanarySwarm(MemorySwarm):
     def __init__(self, *, seed: int = 1, nodes: int = 3, replicas: int = 4, history: int = 5, **fields: object) -> None:
         super().__init__(nodes, seed=seed, history=history)
         self.traffic = Traffic()
+        self.check_result: CheckResult | None = CheckResult(CheckOutcome.PASSED, "GET / returned 200")
+        """The result of each check of the canary's ports. With None, nothing performs the checks."""
         self.seconds = 0
         self.canary_errors = 0
         """The number of errors that the canary has returned to clients."""
@@ -128,6 +131,9 @@ class CanarySwarm(MemorySwarm):
             self._draw_second(canary)
             self.seconds += 1
             self._deliver_reports()
+            if self.check_result is not None:
+                for check in self.loop.take_checks():
+                    check.result = self.check_result
             self.settle(agents=False)
             if self.state.version != self._settled_version:
                 self.settle()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.canary.observation import CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
 from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
@@ -40,12 +41,13 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import (
     Availability,
     FailureAction,
+    Protocol,
     PublishMode,
     RestartCondition,
     TaskState,
     UpdateState,
 )
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.syntax.scaling_syntax import parse_canary_steps
 from swarmbus.kit.model.workloads.canary import count_canary_tasks, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import with_autoscale
@@ -164,13 +166,61 @@ def test_full_promotion_skips_remaining_canary_steps() -> None:
         request(swarm, abort=True)
 
 
-def test_canary_with_few_responses_is_extended_and_reported_as_inconclusive() -> None:
+def test_canary_with_few_responses_is_extended_and_then_checked() -> None:
     swarm = start_release("50%:10s")
     swarm.traffic.rate = lambda second: 0
     swarm.run_traffic(200)
     swarm.advance_time(30)
-    assert 60 <= swarm.seconds <= 62
-    assert swarm.status.message == "update completed; canary inconclusive: only 0 responses"
+    assert 60 <= swarm.seconds <= 63
+    assert swarm.status.message == "update completed; canary judged only by its check: GET / returned 200"
+
+
+@pytest.mark.parametrize("outcome", [None, CheckOutcome.SKIPPED, CheckOutcome.UNCLEAR])
+def test_idle_canary_pauses_without_passed_check_and_stays_paused_under_new_leader(
+    outcome: CheckOutcome | None,
+) -> None:
+    swarm = start_release("50%:3s")
+    swarm.traffic.rate = lambda second: 0
+    swarm.check_result = None if outcome is None else CheckResult(outcome, "why")
+    for _ in range(2):
+        swarm.run_traffic(60)
+        assert (is_paused_without_evidence(swarm.status), swarm.canary.percent) == (True, 0)
+        assert swarm.list_running_images() == [*STABLE, "v2", "v2"]
+        swarm.become_leader()
+    swarm.traffic.rate = lambda second: 1000
+    request(swarm, resume=True)
+    swarm.run_traffic(10)
+    swarm.advance_time(30)
+    assert swarm.status.message == "update completed"
+
+
+def test_new_leader_checks_canary_whose_earlier_responses_it_has_not_seen() -> None:
+    swarm = start_release("50%:10s")
+    swarm.run_traffic(8)
+    swarm.become_leader()
+    swarm.traffic.rate = lambda second: 0
+    swarm.check_result = CheckResult(CheckOutcome.FAILED, "GET / returned 500")
+    swarm.run_traffic(100)
+    assert "the canary failed at 50%: GET / returned 500" in swarm.status.message
+    assert swarm.list_running_images() == STABLE
+
+
+def test_canary_pauses_when_gateway_sends_no_reports() -> None:
+    swarm = CanarySwarm()
+    swarm.traffic.silent = {"n3"}
+    swarm.release(steps=STEPS)
+    swarm.run_traffic(120)
+    assert is_paused_without_evidence(swarm.status)
+    assert swarm.status.message.endswith("traffic reports from n3 are missing")
+    request(swarm, promote=True)
+    assert (swarm.status.state, swarm.canary.step) == (UpdateState.UPDATING, 1)
+
+
+def test_canary_with_only_udp_port_and_no_health_check_pauses() -> None:
+    port = PortConfig(target_port=53, published_port=53, protocol=Protocol.UDP)
+    swarm = start_release(endpoint=EndpointSpec(ports=(port,)))
+    swarm.run_traffic(30)
+    assert is_paused_without_evidence(swarm.status)
 
 
 def test_canary_that_may_be_worse_extends_early_step_and_is_then_paused() -> None:
@@ -192,7 +242,7 @@ def test_canary_that_may_be_worse_extends_early_step_and_is_then_paused() -> Non
 )
 def test_canary_without_http_port_reports_its_limited_analysis(ports: tuple[PortConfig, ...], basis: str) -> None:
     swarm = start_release(endpoint=EndpointSpec(ports=ports))
-    swarm.traffic.rate = lambda second: 0
+    swarm.check_result = CheckResult(CheckOutcome.SKIPPED, "its check is turned off")
     swarm.traffic.loss = 0 if ports else 1
     swarm.run_traffic(25)
     swarm.advance_time(30)
@@ -331,7 +381,7 @@ def test_resumed_canary_is_judged_only_by_new_requests(fails_again: bool) -> Non
     assert swarm.canary.percent == 50
     swarm.send_requests(GOOD, FAILED if fails_again else GOOD)
     swarm.run_traffic(30)
-    expected = "1 of 1 requests failed" if fails_again else "canary inconclusive: only 1 response"
+    expected = "1 of 1 requests failed" if fails_again else "canary judged only by its check"
     assert expected in swarm.status.message
 
 
@@ -695,7 +745,7 @@ def test_new_leader_restarts_timer_of_canary_step() -> None:
 def test_lost_reports_do_not_count_toward_canary_step() -> None:
     swarm = start_release()
     swarm.traffic.silent = {"n2"}
-    swarm.run_traffic(200)
+    swarm.run_traffic(100)
     swarm.traffic.silent = set()
     swarm.run_traffic(9)
     assert swarm.canary.step == 0

@@ -33,7 +33,7 @@ def test_canary_analysis_promotes_good_release(scenario: str) -> None:
     outcome = run_release(scenario, 1000, SEED, "5%:2m")
     assert not outcome.is_rolled_back, outcome.message
     assert not outcome.is_paused, outcome.message
-    assert "inconclusive" not in outcome.message
+    assert "judged only" not in outcome.message
 
 
 def test_canary_analysis_tolerates_failing_client_that_moves_to_canary_in_later_step() -> None:

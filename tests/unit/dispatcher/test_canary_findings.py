@@ -83,7 +83,7 @@ def test_canary_without_suitable_node_raises_issue() -> None:
     assert any("canary at 5% (step 1 of 3); old tasks run on" in text for text in list_issue_texts(swarm))
 
 
-def test_why_reports_inconclusive_canary_after_update() -> None:
+def test_why_reports_canary_that_was_only_checked_after_update() -> None:
     swarm = CanarySwarm()
     swarm.traffic.rate = lambda second: 0
     swarm.release(steps="50%:5s")
@@ -91,7 +91,7 @@ def test_why_reports_inconclusive_canary_after_update() -> None:
     assert explain(swarm).notes[-1] == "the step is extended until the canary has had 300 responses"
     swarm.run_traffic(30)
     swarm.advance_time(30)
-    assert explain(swarm).notes == ("canary inconclusive: only 0 responses",)
+    assert explain(swarm).notes == ("canary judged only by its check: GET / returned 200",)
 
 
 def test_baseline_error_ratio_ignores_past_outage_and_canary_itself() -> None:

@@ -4,6 +4,9 @@ Each step starts new tasks alongside the stable tasks. When they are running, ga
 traffic, and the step's timer starts. If the canary fails, the update is rolled back, and the stable tasks are still
 running. If evidence of harm remains but doesn't justify a rollback, the update is paused.
 
+Invariant: the loop promotes a canary only with evidence that it works. That is enough HTTP responses, or else a passed
+check of its ports, which the releases feature performs. For a service without a port to check, it is the running tasks.
+
 The loop's work queue is keyed by service ID.
 """
 
@@ -14,8 +17,9 @@ from math import floor
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
 from swarmbus.dispatcher.core.canary.analysis import RESPONSES_MIN, CanaryAnalysis, Check
-from swarmbus.dispatcher.core.canary.observation import CanaryObservation
+from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CanaryObservation, CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.canary.slots import CanarySlotPlanner
 from swarmbus.dispatcher.core.orchestrator import rolling_update
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -37,10 +41,11 @@ from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import BalanceAlgorithm, FailureAction, NodeState, UpdateState
+from swarmbus.kit.model.states import BalanceAlgorithm, FailureAction, NodeState, Protocol, UpdateState
 from swarmbus.kit.model.status.legacy_text import (
     CANARY_FAILED,
-    INCONCLUSIVE,
+    NO_EVIDENCE,
+    NOT_COMPARED,
     format_update_failure,
     get_update_reason,
     strip_numbers_from_message,
@@ -50,6 +55,7 @@ from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.workloads.canary import (
     get_canary_step,
 )
+from swarmbus.kit.model.workloads.completion import has_health_check
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
@@ -60,6 +66,10 @@ EXTRA_STEPS_MAX = 5
 """A step without a clear result is extended by up to this multiple of its duration."""
 MANUAL_DOUBT_S = 30.0
 """A manual step is paused when its doubt has lasted this long."""
+UNREPORTED_S = 60.0
+"""A step is paused when gateways haven't reported on this much time, in addition to its longest extension."""
+CHECK_PICKUP_S = 30.0
+"""A check counts as skipped if no shell has taken it for this long."""
 RETAINED_S = 5.0
 """How long an observation outlives its release, in case the store rejects the write that ended the release."""
 HEALTH_CHECK_HINT = "; if its tasks need time before they accept requests, add a health check"
@@ -148,6 +158,13 @@ class CanaryLoop:
         self._seen_at[node] = now
         return [key for key, observation in self._releases.items() if observation and observation.failure]
 
+    def take_checks(self) -> list[CanaryCheck]:
+        """Return each requested check once."""
+        checks = [each.check for each in self._releases.values() if each and each.check and not each.check.is_taken]
+        for check in checks:
+            check.is_taken = True
+        return checks
+
     # -- queries
 
     def get_observation(self, service: Service) -> CanaryObservation | None:
@@ -219,13 +236,13 @@ class CanaryLoop:
             is_proven = slots.failed is not None or observation.failed_check is not Check.CLIENT_ERRORS
             may_roll_back = is_proven and not is_retained(service.spec.annotations)
             if may_roll_back and rolling_update.get_failure_action(service) is not FailureAction.CONTINUE:
-                cause = UpdateReason(code=ReasonCode.CANARY_FAILED, detail=failure)
+                cause = _build_failure_reason(failure)
                 restored, *others = rolling_update.build_rollback_writes(view, service, cause, now)
                 assert isinstance(restored, Service)
                 return [(restored, *others, *transitions.stop_abandoned_canary_tasks(view, service, restored))]
             if status.canary.started_at or not _is_paused_for_harm(service):
                 # A failed task is the only record of the failure until the status has it, so replace it afterward.
-                return [(_pause_release(service, failure),)]
+                return [(_pause_release(service, _build_failure_reason(failure)),)]
         canary = _update_share(status.canary, step, observation, now, is_paused=is_paused)
         is_counting = slots.is_ready and not is_paused and canary.percent == step.percent and canary.started_at > 0
         observation.set_step((status.started_at, canary.step, canary.started_at), now, is_counting=is_counting)
@@ -264,23 +281,65 @@ class CanaryLoop:
             if not (min(observed_s, now - observation.clear_at) >= MANUAL_DOUBT_S if step.is_manual else is_overdue):
                 return service
             failure = f"{CANARY_FAILED} at {step.percent:g}%: {analysis.describe_failure(check)}"
-            return _pause_release(service, failure, keeps_share=check is Check.STABLE)
+            return _pause_release(service, _build_failure_reason(failure), keeps_share=check is Check.STABLE)
+        unreported_s = observation.get_elapsed_s(now) - observed_s
+        if not step.is_manual and unreported_s >= UNREPORTED_S + step.duration_s * EXTRA_STEPS_MAX:
+            return _pause_without_evidence(service, self._describe_missing_reports(view, service, observation, now))
         if step.is_manual or observed_s < step.duration_s or observation.failure:
             return service
-        limits, total = transitions.describe_limited_analysis(service.spec), analysis.canary.total
-        if limits or total >= RESPONSES_MIN or canary.step + 1 < len(service.spec.update.canary):
-            return transitions.advance_canary(service, note=limits)
-        note = f"{INCONCLUSIVE}only {total} response{'' if total == 1 else 's'}"
-        note += f", of which {analysis.canary.errors} failed" if analysis.canary.errors else ""
-        return transitions.advance_canary(service, note=note) if is_overdue else service
+        has_http = transitions.has_http_port(service.spec)
+        if canary.step + 1 < len(service.spec.update.canary) or (has_http and analysis.canary.total >= RESPONSES_MIN):
+            return transitions.advance_canary(service)
+        return service if has_http and not is_overdue else _decide_by_check(service, observation, now)
+
+    def _describe_missing_reports(
+        self, view: PlannerView, service: Service, observation: CanaryObservation, now: float
+    ) -> str:
+        lagging = observation.list_lagging_gateways(self.list_gateways(view, service)[0], UNREPORTED_S / 2, now)
+        if not lagging:
+            return "no gateway can send it traffic"
+        names = sorted(view.nodes[node].name or node for node in lagging)
+        return f"traffic reports from {format_name_list(names)} are missing"
 
 
-def _pause_release(service: Service, failure: str, *, keeps_share: bool = False) -> Service:
+def _decide_by_check(service: Service, observation: CanaryObservation, now: float) -> Service:
+    """Return the service after its last step, if the gateways' counts don't show that the canary works."""
+    spec, total = service.spec, observation.analysis.canary.total
+    limits = transitions.describe_limited_analysis(spec)
+    if not any(port.protocol is Protocol.TCP for port in spec.endpoint.ports):
+        if spec.endpoint.ports and not has_health_check(spec):
+            return _pause_without_evidence(service, "it has no TCP port and no health check")
+        return transitions.advance_canary(service, note=limits)
+    check = observation.request_check(service, now)
+    result = check.result
+    if not check.is_taken and now >= check.requested_at + CHECK_PICKUP_S:
+        result = CheckResult(CheckOutcome.SKIPPED, "its check could not be sent")
+    if result is None:
+        return service
+    if result.outcome is CheckOutcome.FAILED:
+        observation.record_failed_check(result.text, now)  # Like any failure, it counts once its nodes prove alive.
+        return service
+    if result.outcome is CheckOutcome.PASSED:
+        return transitions.advance_canary(service, note=f"{NOT_COMPARED}its check: {result.text}")
+    if result.outcome is CheckOutcome.SKIPPED and total >= RESPONSES_MIN:
+        return transitions.advance_canary(service, note=limits)
+    traffic = f"{total:,} {'connection' if limits else 'response'}{'' if total == 1 else 's'}"
+    return _pause_without_evidence(service, f"it had {traffic}, and {result.text}")
+
+
+def _build_failure_reason(failure: str) -> UpdateReason:
+    return UpdateReason(code=ReasonCode.CANARY_FAILED, detail=failure)
+
+
+def _pause_without_evidence(service: Service, why: str) -> Service:
+    return _pause_release(service, UpdateReason(detail=NO_EVIDENCE + why))
+
+
+def _pause_release(service: Service, cause: UpdateReason, *, keeps_share: bool = False) -> Service:
     """Return the service with its release paused. Unless ``keeps_share`` is set, the canary gets no more traffic."""
     status, canary = service.update_status, get_canary_status(service)
     assert status is not None and canary is not None  # noqa: PT018
     canary = canary if keeps_share else CanaryStatus(step=canary.step, version=canary.version)
-    cause = UpdateReason(code=ReasonCode.CANARY_FAILED, detail=failure)
     status = with_update_reason(replace(status, state=UpdateState.PAUSED, canary=canary), cause)
     return replace(service, update_status=status)
 

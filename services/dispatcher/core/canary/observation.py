@@ -9,10 +9,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import NamedTuple
 
 from swarmbus.dispatcher.core.canary.analysis import CanaryAnalysis, Check
 from swarmbus.dispatcher.core.canary.slots import CanarySlots
-from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.scaling_specs import CanaryStep
 
 WARM_UP_S = 30.0
@@ -21,6 +25,35 @@ NODE_TIMEOUT_S = 7.0
 """If a canary task's node is silent for this long plus one report interval, its errors are attributed to the node."""
 ALIVE_PERIODS = 3
 """A failed check takes effect when each canary task's node has been alive within this many evaluations before it."""
+CHECKED_TASKS_MAX = 10
+"""The number of canary tasks that a check covers."""
+
+
+class CheckOutcome(IntEnum):
+    """What a check shows about a canary. Among several outcomes, the highest decides."""
+
+    SKIPPED = 0
+    PASSED = 1
+    UNCLEAR = 2
+    """The check didn't pass, but doesn't prove that the canary is worse than the stable version."""
+    FAILED = 3
+
+
+class CheckResult(NamedTuple):
+    outcome: CheckOutcome
+    text: str
+
+
+@dataclass(eq=False)
+class CanaryCheck:
+    """The loop's request for a check of a canary's ports. The shell that takes a request must set its result."""
+
+    service: Service
+    tasks: tuple[TaskId, ...]
+    stable_task: TaskId | None
+    requested_at: float
+    is_taken: bool = False
+    result: CheckResult | None = None
 
 
 class CanaryObservation:
@@ -33,6 +66,8 @@ class CanaryObservation:
         self.failure = ""
         """Describes the check that failed."""
         self.failed_check: Check | None = None
+        self.check: CanaryCheck | None = None
+        """The check of the current step and tasks, if one was requested."""
         self.clear_at = now
         """The time of the last evaluation without doubt."""
         self._has_early_errors = False
@@ -53,6 +88,8 @@ class CanaryObservation:
     def set_slots(self, slots: CanarySlots, now: float) -> None:
         if slots.running.keys() - self.slots.running.keys():
             self._warm_up_start = now
+        if slots.running.keys() != self.slots.running.keys():
+            self.check = None
         self.slots, self.are_slots_stale = slots, False
 
     def set_step(self, step: object, now: float, *, is_counting: bool) -> None:
@@ -67,6 +104,7 @@ class CanaryObservation:
 
     def _reset_timer(self) -> None:
         self._counting_since, self._elapsed_s, self._reported_s = None, 0.0, {}
+        self.check = None
 
     def record_report(self, node: NodeId, duration_s: float, now: float) -> None:
         self._reports[node] += 1
@@ -101,6 +139,16 @@ class CanaryObservation:
         if self._get_oldest_contact(seen_at) < now - NODE_TIMEOUT_S - interval_s:
             self.discard_evidence()
         self.clear_at = self.clear_at if self.analysis.is_in_doubt else now
+
+    def request_check(self, service: Service, now: float) -> CanaryCheck:
+        """Return the check of the current tasks, which the first call requests."""
+        if self.check is None:
+            tasks = tuple(sorted(self.slots.running)[:CHECKED_TASKS_MAX])
+            self.check = CanaryCheck(service, tasks, self.slots.stable_task, now)
+        return self.check
+
+    def record_failed_check(self, text: str, now: float) -> None:
+        self.failure, self.failed_check, self._failed_at, self._has_early_errors = text, None, now, False
 
     def discard_evidence(self, *, is_accepted: bool = False) -> None:
         """Observe the step again from its start if there is evidence that a node may have caused or a user accepts."""

@@ -55,6 +55,8 @@ class CanarySlots(Struct, kw_only=True):
     running: dict[TaskId, NodeId] = field(default_factory=dict)
     """The canary tasks that can receive traffic, with their nodes."""
     stable_running: int = 0
+    stable_task: TaskId | None = None
+    """A stable task that can receive traffic."""
     failed: Task | None = None
     """A canary task whose exit is the release's fault."""
     unplaced: str = ""
@@ -104,7 +106,9 @@ class CanarySlotPlanner:
         own = [task for task in tasks if task.spec_version in self._versions]
         others = [task for task in tasks if task.spec_version not in self._versions]
         canaries, stable = ([task for task in each if is_task_active(task)] for each in (own, others))
-        is_stable_running = any(map(self._can_receive_traffic, stable))
+        serving = next((task.id for task in stable if self._can_receive_traffic(task)), None)
+        is_stable_running = serving is not None
+        self._result.stable_task = self._result.stable_task or serving
         self._result.stable_running += is_stable_running
         if len(stable) > 1:
             self._stop_superseded_tasks(stable)

@@ -12,7 +12,7 @@ from swarmbus.dispatcher.core.versions.canary_transitions import describe_limite
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.status.remedy import Remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.workloads.canary import get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
@@ -60,6 +60,8 @@ def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None,
         return
     if limits := describe_limited_analysis(service.spec):
         yield limits
+    if status is not None and is_paused_without_evidence(status):
+        yield f"to repeat the step, as when the service has more traffic, run `swarmctl service resume {service.name}`"
     observation = None if loop is None else loop.get_observation(service)
     if loop is None or observation is None or not list_analyzed_ports(service.spec):
         return
@@ -70,6 +72,8 @@ def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None,
     if not step.is_manual and observation.get_elapsed_s(now) > step.duration_s:
         if check := analysis.find_doubt():
             yield f"the step is extended, because the release may be harmful: {analysis.describe_failure(check)}"
+        elif observation.check is not None:
+            yield "the canary's ports are being checked"
         elif (
             not limits and analysis.canary.total < RESPONSES_MIN and canary.step + 1 == len(service.spec.update.canary)
         ):

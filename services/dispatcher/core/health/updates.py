@@ -35,7 +35,7 @@ from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.health_summary import WARN, format_update_message
 from swarmbus.kit.model.status.issues import as_final
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import (
     NO_REMEDY,
@@ -95,7 +95,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
             is_idle=True,
         )
         return
-    if is_waiting_for_promotion(service):
+    if is_waiting_for_promotion(service) or is_paused_without_evidence(status):
         yield Issue(
             about=name,
             state=status.state.value,

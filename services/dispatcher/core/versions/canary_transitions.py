@@ -18,7 +18,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, Protocol, PublishMode, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import NOT_COMPARED, with_update_reason
+from swarmbus.kit.model.status.legacy_text import NOT_COMPARED, is_paused_without_evidence, with_update_reason
 from swarmbus.kit.model.status.reasons import UpdateReason
 from swarmbus.kit.model.workloads.canary import (
     can_abort_update,
@@ -111,11 +111,16 @@ def advance_canary(service: Service, *, fully: bool = False, note: str = "") -> 
 
 
 def promote_canary(service: Service, *, fully: bool) -> Service:
-    """Return the service after a user's promotion. Raises FailedPrecondition if it has no canary or is paused."""
+    """Return the service after a user's promotion. Raises FailedPrecondition if it has no canary or is paused.
+
+    A canary that is paused only for lack of evidence can be promoted, because the user's judgment replaces that.
+    """
     status, name = service.update_status, service.name
     if status is None or status.canary is None:
         raise FailedPrecondition(f"service {name!r} has no canary release in progress")
-    if status.state is UpdateState.PAUSED:
+    if is_paused_without_evidence(status):
+        service = replace(service, update_status=replace(status, state=UpdateState.UPDATING))
+    elif status.state is UpdateState.PAUSED:
         raise FailedPrecondition(
             f"the update of service {name!r} is paused: run `swarmctl service resume {name}` first"
         )
@@ -163,9 +168,13 @@ def list_analyzed_ports(spec: ServiceSpec) -> list[PortConfig]:
     ]
 
 
+def has_http_port(spec: ServiceSpec) -> bool:
+    return any(port.ingress.http is not None for port in list_analyzed_ports(spec))
+
+
 def describe_limited_analysis(spec: ServiceSpec) -> str:
     """Return a note on the limits of the analysis if the service has no HTTP port, or else an empty string."""
-    ports = list_analyzed_ports(spec)
-    if any(port.ingress.http is not None for port in ports):
+    if has_http_port(spec):
         return ""
+    ports = list_analyzed_ports(spec)
     return f"{NOT_COMPARED}its tasks{' and their connections' if ports else ''}, because it has no HTTP port"

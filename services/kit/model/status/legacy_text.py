@@ -199,9 +199,9 @@ def without_probe_output(text: str) -> str:
 
 CHECK_FAILED: Final = "the new version did not pass the check of its release"
 CANARY_FAILED: Final = "the canary failed"
-INCONCLUSIVE: Final = "canary inconclusive: "
 NOT_COMPARED: Final = "canary judged only by "
-"""A canary note starts with one of these three phrases."""
+"""A canary note starts with one of these phrases. One that 0.5.0 stored can also start with "canary inconclusive"."""
+NO_EVIDENCE: Final = "the canary has too little evidence for a promotion: "
 _STOP_FIRST: Final = (
     "update in progress; no node may run a new task beside the old ones, so slots stop before they start"
 )
@@ -214,7 +214,7 @@ _OUTCOMES = {
     UpdateState.ROLLBACK_COMPLETED: "rollback completed, ",
 }
 """The text that precedes the failure of an update in each state."""
-_CANARY_NOTE = compile_lazily(f"; ((?:{CANARY_FAILED}|{INCONCLUSIVE}|{NOT_COMPARED}).*)", re.DOTALL)
+_CANARY_NOTE = compile_lazily(f"; ((?:{CANARY_FAILED}|canary inconclusive: |{NOT_COMPARED}).*)", re.DOTALL)
 _FAILED_TASK = compile_lazily(rf"{_TASK_FAILED}(\w+)(?: \((.*?)\))?(?:: (.*))?", re.DOTALL)
 _FAILED_CANARY = compile_lazily(f"after ({CANARY_FAILED}.*)", re.DOTALL)
 _FAILED_ROTATION = compile_lazily(r"because (service \S+ failed to start with .*)", re.DOTALL)
@@ -263,6 +263,11 @@ def get_update_reason(status: UpdateStatus) -> UpdateReason:
         if (found := pattern.search(text)) is not None:
             return replace(reason, code=code, detail=found[1])
     return reason
+
+
+def is_paused_without_evidence(status: UpdateStatus) -> bool:
+    """Return whether a canary release is paused because nothing shows whether its version works."""
+    return status.state is UpdateState.PAUSED and status.canary is not None and status.message.startswith(NO_EVIDENCE)
 
 
 def is_about_canary(message: str) -> bool:
