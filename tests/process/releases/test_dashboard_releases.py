@@ -166,7 +166,7 @@ def test_editor_starts_from_running_image_and_list_rolls_back(site: Site, browse
     )
     site.node.swarmctl("service", "update", "--detach", f"--image={shop}:4@sha256:{'a' * 64}", "mall_web")
     assert "CHANGES" not in site.node.swarmctl("stack", "history", "mall"), "a piped table retains its columns"
-    with site.open(browser, "operator", "new/stack/mall") as page:
+    with site.open(browser, "admin", "new/stack/mall") as page:
         editor, update = page.get_by_label("Compose file"), page.get_by_role("button", name="Update")
         expect(editor).to_have_value(re.compile(f"image: {shop}:4  # pinned"))
         preview(page)

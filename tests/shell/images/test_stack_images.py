@@ -151,7 +151,7 @@ def test_scoped_operator_cannot_use_image_outside_stacks(image: str) -> None:
 
 def test_scoped_operator_can_use_external_images_own_images_and_images_granted_by_admin() -> None:
     granted = f"127.0.0.1:4250/web:1@{DIGEST}"
-    for image in ("nginx", "db:latest", "127.0.0.1:5000/web", OWN_APP, OWN_APP.replace("/site/", "/pr-7/"), granted):
+    for image in ("nginx", "db:latest", "10.0.0.1:5000/web", OWN_APP, OWN_APP.replace("/site/", "/pr-7/"), granted):
         assert not denial(create(service(image)), service(granted, "site_old"), user=CI)
 
 
