@@ -406,6 +406,7 @@ class AgentApp(DeferredReadinessMixin):
         facts = self._runtime.node.facts
         return DriverContext(
             find_task_logins=lambda task_id: self.tasks.find_logins(task_id),  # noqa: PLW0108 - tasks is set later
+            checks_task_registry=lambda task_id: self.tasks.checks_registry(task_id),  # noqa: PLW0108 - tasks is set later
             is_task_finished=lambda task_id: self.tasks.is_finished(task_id),  # noqa: PLW0108 - tasks is set later
             find_task_image=lambda task_id: self.tasks.find_image(task_id),  # noqa: PLW0108 - tasks is set later
             free_space=lambda: self._collector.free_space(),  # noqa: PLW0108 - the collector is created later
