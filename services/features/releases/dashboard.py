@@ -210,7 +210,8 @@ class StackHandlers:
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Deploy a stack file, and return when its services are changed. Its release then shows the outcome."""
         wanted = await _parse_request(request, _DeployRequest)
-        return await self._start_release(request, wanted, ("deploy", *wanted.arguments), wanted.file)
+        # A local build would run as the node's user, without a sandbox.
+        return await self._start_release(request, wanted, ("deploy", "--build=cluster", *wanted.arguments), wanted.file)
 
     async def preview_rollback(self, request: web.Request) -> web.StreamResponse:
         """Return the changes and the warnings of a rollback, without applying it."""

@@ -263,6 +263,20 @@ def test_node_environment_is_not_interpolated_into_stack_file(plain: tuple[WebHa
     assert [each.spec.task.container.env for each in web.server.state.services.values()] == [("ALSO=none", "WAY=none")]
 
 
+@pytest.mark.parametrize(("action", "expected"), [("plan", "would rebuild"), ("deploy", "no node can build")])
+def test_dashboard_runs_no_build_on_manager(
+    plain: tuple[WebHarness, int], tmp_path: Path, action: str, expected: str
+) -> None:
+    (source := tmp_path / "source").mkdir()
+    (source / "page").touch()
+    build = {"context": str(source), "x-command": f"touch {tmp_path}/marker"}
+    file = json.dumps({"services": {"a": {"x-driver": "process", "command": "sleep 9", "build": build}}})
+    body = json.dumps({"stack": "app", "file": file})
+    _, text = fetch(plain[1], "POST", f"/ui/stack/{action}", body, Authorization="Bearer open sesame")
+    assert not (tmp_path / "marker").exists()
+    assert expected in text
+
+
 def test_request_with_unencodable_value_is_rejected(tmp_path: Path) -> None:
     web = WebHarness(tmp_path)
     try:

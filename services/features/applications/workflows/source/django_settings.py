@@ -55,7 +55,11 @@ async def fetch_django_needs(
     """Return the needs that the site's settings show, or ``declared`` if they can't be loaded. Raises as a build does."""
     site = find_site(file.services)
     build = None if site is None else file.builds.get(site.annotations.name)
-    if not (build and build.folder and await asyncio.to_thread(find_source_files, build.folder, "manage.py")):
+    if (
+        build is None
+        or build.folder is None
+        or not await asyncio.to_thread(find_source_files, build.folder, "manage.py")
+    ):
         return declared
     if is_dry_run:
         context.output.print_to_stderr("note: a dry run doesn't load Django's settings, so the setup may differ")
