@@ -76,3 +76,17 @@ def test_idle_canary_that_returns_404_for_working_page_pauses() -> None:
         assert await user.cluster.request("GET", "/") == "web:1"
 
     check(scenario)
+
+
+@pytest.mark.parametrize(("flags", "keys"), [("--check-path /", {}), ("", {"x-verify": "/"})])
+def test_deployment_with_check_continues_canary_that_lacked_evidence(flags: str, keys: dict[str, Any]) -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy("--check-path none", web=web())
+        assert "run `swarmctl stack rollback shop`" in await user.deploy("", 1, web=web(V=2))
+        await user.run("stack rollback shop")
+        assert await user.run("why") == "no issues\n"
+        await user.deploy("", 1, web=web(V=3))
+        await user.deploy(flags, web=web(keys, V=3))
+        assert await user.cluster.request("GET", "/") == "web:3"
+
+    check(scenario)

@@ -91,6 +91,15 @@ def test_update_waits_through_timed_canary_step(node: SwarmNode) -> None:
     assert "1 out of 1 tasks, converged, canary judged only by its tasks" in output.splitlines()[-1]
 
 
+def test_update_checks_canary_without_traffic(node: SwarmNode, tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(APP)
+    options = "-p published=8098,target=80,http --health-http /healthz --update-canary 50%:1s --env STATUS=200"
+    run(node, f"service create --name idle {options} --driver process -- python3 {tmp_path}/app.py")
+    assert "GET / returned 500" in run(node, "service update --env-add STATUS=500 idle", code=1)
+    assert "its check: GET / returned 204" in run(node, "service update --env-add STATUS=204 idle")
+    run(node, "service rm idle")
+
+
 def test_update_fails_when_canary_fails_its_only_request(node: SwarmNode, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APP)
     options = "-p published=8099,target=80,http --health-http /healthz --update-canary 100%:manual --env STATUS=200"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from swarmbus.client.client import Client
+from swarmbus.features.releases.core.verify_settings import is_only_verify_change
 from swarmbus.features.releases.records import (
     PlanAction,
     ReleaseStep,
@@ -16,7 +17,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
@@ -47,7 +48,8 @@ async def apply_service_step(
             # Deploying the version that runs supersedes the failed update. Storing the same spec clears its issue.
             with suppress(PermissionDenied):
                 return await replace_spec(context, current, step.spec, step.spec)
-        if current.spec == step.spec and is_paused_by_check(current):  # The cause or the check may have changed.
+        # The cause or the check may have changed.
+        if current.spec == step.spec and (is_paused_by_check(current) or _lacks_evidence(current)):
             with suppress(PermissionDenied):
                 return await services.resume(current.id, version=current.meta.version)
         return current
@@ -55,7 +57,10 @@ async def apply_service_step(
     # An operator can't read the login, so a step that changes nothing else doesn't show whether it was applied.
     if step.spec != step.old and (current.spec == step.spec or current.spec == without_login(step.spec) != step.old):
         return current
-    return await replace_spec(context, current, step.old, step.spec, drops_protections=drops_protections)
+    updated = await replace_spec(context, current, step.old, step.spec, drops_protections=drops_protections)
+    if _lacks_evidence(updated) and is_only_verify_change(step.old, step.spec):
+        return await services.resume(updated.id, version=updated.meta.version)
+    return updated
 
 
 async def skip_canary(client: Client, service: Service) -> Service:
@@ -75,6 +80,10 @@ async def replace_spec(
         return new  # The leader selects the current version of each secret.
 
     return await context.client.services.update(service.id, replace_if_unchanged, drop_settings=drops_protections)
+
+
+def _lacks_evidence(service: Service) -> bool:
+    return service.update_status is not None and is_paused_without_evidence(service.update_status)
 
 
 def _was_rolled_back(service: Service) -> bool:
