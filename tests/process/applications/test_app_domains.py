@@ -115,13 +115,28 @@ def test_application_gets_request_log_domains_and_maintenance_mode(site: Site) -
     site.swarmctl(f"cluster update --acme-directory {site.acme.directory}")
     (_, blog) = json.loads(site.swarmctl("app domain add blog.example.org --json").stdout)
     assert blog["certificate"] == "issued"
-    assert site.request(old, url) == ["503", "503"]
+    local = f"http://localhost:{old.rpartition(':')[2]}"
+    wait_until(
+        lambda: site.request(old, old.replace(first, second), url) == ["000", "000", "503"], "the port is closed"
+    )
+    assert site.request(local) == ["503"]
     site.swarmctl("app maintenance off")
-    assert site.request(old, url, "https://blog.example.org", "http://shop.example.org") == ["200", "200", "200", "308"]
+    (site.home / "shop/version").write_text("3")
+    assert "warning" not in site.swarmctl("deploy").stderr
+    assert site.request(old, url) == ["000", "200"]
+    assert site.request(local, url, "https://blog.example.org", "http://shop.example.org") == [
+        "200",
+        "200",
+        "200",
+        "308",
+    ]
 
     site.swarmctl("app domain rm shop.example.org blog.example.org")
     assert site.swarmctl("env ls shop").stdout == f"ALLOWED_HOSTS={first}\n"
     assert site.request(old) == ["200"]
     assert "host=shop.example.org path=/ status=503" in site.swarmctl("logs shop_web --requests").stdout
     site.swarmctl(f"env set shop ALLOWED_HOSTS={first},own.test")
-    assert f"ALLOWED_HOSTS={first},own.test,shop.example.org" in site.swarmctl("app domain add shop.example.org").stderr
+    # The certificate still exists, so the domain would be the site's only address, and the site rejects it.
+    rejected = site.swarmctl("app domain add shop.example.org", code=1).stderr
+    assert f"ALLOWED_HOSTS={first},own.test,shop.example.org" in rejected
+    assert site.request(old) == ["200"]

@@ -15,8 +15,17 @@ from playwright.sync_api import Browser, Page, expect
 from swarmbus import BlockingClient
 from swarmbus.kit.model.cluster_specs import AcmeConfig
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import Annotations, CronSchedule, ReplicatedJob, SecretSpec
+from swarmbus.kit.model.specs import (
+    Annotations,
+    CronSchedule,
+    EndpointSpec,
+    PortConfig,
+    ReplicatedJob,
+    SecretSpec,
+    ServiceSpec,
+)
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.clients.page_browser import (
@@ -82,6 +91,42 @@ def test_service_edit_is_previewed_and_appears_in_version_history(dashboard: Das
     assert (after.args, after.env) == (before.args, (KEY, "MODE=<i>fast</i>"))
     page.get_by_role("link", name="Versions").click()
     expect(page.locator(".versions ins")).to_have_text(["redis:8", "MODE=<i>fast</i>", "2"])
+
+
+def test_port_edit_keeps_options_labels_and_other_ports(dashboard: Dashboard, browser: Browser) -> None:
+    def build_ports(published: int, target: int) -> tuple[PortConfig, ...]:
+        return parse_port(f"published={published},target={target},http,allow=10.0.0.0/8", ""), parse_port(
+            "53:53/udp", ""
+        )
+
+    def publish(server: ControlServer) -> None:
+        service = service_in(server, "cache")
+        annotations = replace(service.spec.annotations, labels={"swarmbus.ingress.8000.rate": "5"})
+        spec = replace(service.spec, annotations=annotations, endpoint=EndpointSpec(ports=build_ports(8340, 8000)))
+        server.commit(build_update_op(replace(service, spec=spec)))
+
+    def edit(choice: str, values: dict[str, str], preview: str) -> ServiceSpec:
+        page.get_by_role("link", name="Edit").click()
+        page.get_by_text(choice).click()
+        for label, value in values.items():
+            page.get_by_label(label).locator("visible=true").first.fill(value)
+        expect(page.locator(".plan")).to_contain_text(preview)
+        page.get_by_role("button", name="Update").click()
+        expect(page.locator(".status")).to_be_visible()
+        return dashboard.service("cache").spec
+
+    dashboard.web.call(publish)
+    page = opened(browser, dashboard.address)
+    sign_in(page)
+    open_details(page, "cache")
+    spec = edit("Public port", {"Published port": "8341", "Target port": "8001"}, "8341:8001 http, allow=10.0.0.0/8")
+    assert (spec.endpoint.ports, spec.annotations.labels) == (
+        build_ports(8341, 8001),
+        {"swarmbus.ingress.8001.rate": "5"},
+    )
+    spec = edit("Public domain", {"Domain name": "a.test"}, "a.test")
+    assert spec.endpoint.ports == build_ports(443, 8001)
+    assert {key.rpartition(".")[2] for key in spec.annotations.labels} == {"rate", "host", "tls"}
 
 
 def open_new_form(page: Page, label_text: str) -> None:

@@ -12,6 +12,8 @@ from swarmbus.dispatcher.core.control.deployments import check_deployment
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, roll_back_service
+from swarmbus.features.releases.core.rollout.limits import list_checked_ports
+from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
@@ -19,6 +21,7 @@ from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.parsing import port as parse_port
+from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import DataPlane, FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.workloads.app_domains import with_domains
@@ -230,6 +233,11 @@ def test_generated_port_is_on_loopback_while_domain_serves(port: str, env: tuple
     swarm.write(build_remove_op(swarm.state.secrets[SecretId("web.tls")]))
     store_secret(swarm, "web.tls", web_certificate("a.test"))
     assert get_numbered_addresses(swarm) == LOOPBACK
+    addresses = list(list_published_addresses(swarm.service(), ()))
+    assert [each.host for each in addresses] == ["127.0.0.1", "a.test"]
+    assert [each.host for each, _ in list_checked_ports(addresses, swarm.service().spec, ReleasePlan(stack=""))] == [
+        "a.test"
+    ]
     swarm.now += 100 * 86400
     swarm.become_leader()
     update(swarm, with_domains(spec, ["b.test"]))

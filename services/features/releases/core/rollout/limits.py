@@ -14,6 +14,7 @@ from swarmbus.kit.model.port_responses import (
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
 from swarmbus.kit.model.workloads.restarts import RECOVERY_S
 
 WATCH_S: Final = 15.0
@@ -85,6 +86,9 @@ def list_checked_ports(
     own = get_verify_settings(spec).path
     if not (path := plan.check_path if own is None else own):
         return []
+    if DOMAINS_LABEL in spec.annotations.labels:  # A site needn't accept the Host header of a loopback address.
+        served = {each.port.target_port for each in addresses if not each.is_local}
+        addresses = [each for each in addresses if not (each.is_local and each.port.target_port in served)]
     tcp = sorted((each for each in addresses if each.port.protocol is Protocol.TCP), key=lambda each: not each.is_http)
     is_all_http = spec.annotations.name in plan.built or (own is not None and not any(each.is_http for each in tcp))
     return [
