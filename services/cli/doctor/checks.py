@@ -18,6 +18,7 @@ from swarmbus.kit.bus.node_key import KEY_FILE, is_key_file_encrypted
 from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.messages import store, supervise
+from swarmbus.kit.messages.consensus import SUPERSEDED_REMEDY
 from swarmbus.kit.messages.method import MANAGER, Empty
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
@@ -235,7 +236,9 @@ def check_raft_status(status: store.RaftStatus) -> Iterator[DiagnosticFinding]:
         if member.is_older:
             subject = "this manager" if member.node_id == status.node_id else f"manager {member.node_id}"
             yield error_finding("store", f"{subject} {STALE_STATE_MESSAGE}", STALE_STATE_REMEDY)
-    if status.leader is None:
+    if status.is_superseded:
+        yield error_finding("store", "a new cluster was forced without this manager", SUPERSEDED_REMEDY)
+    elif status.leader is None:
         yield warning_finding(
             "store", "the cluster has no leader, so it cannot be changed", "start the stopped managers"
         )

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 from swarmbus.kit.errors import Details, Unavailable
+from swarmbus.kit.messages.consensus import SUPERSEDED_MESSAGE
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 
@@ -71,6 +72,8 @@ class DispatcherLeadership:
         status = self.status
         if status is None:
             return Unavailable("this manager's store is not responding", Details(retry_ms=200))
+        if status.is_superseded:
+            return Unavailable(SUPERSEDED_MESSAGE)
         if status.leader is None:
             return Unavailable("the cluster currently has no leader", Details(retry_ms=200))
         if status.leader == self._node:

@@ -104,7 +104,7 @@ class ControlApi:
         StandaloneContainerApi(self._requests, self._watches).serve()
         SignInApi(self._requests).serve()
         table = self._requests.table
-        table.on_feed(control.WATCH, lambda _, request: self._watches.watch(request))
+        table.on_feed(control.WATCH, self._watch_objects)
         table.on_feed(backup.BACKUP, self._stream_backup)
         table.on_call(backup.RESTORE, self._restore_backup)
         table.on_call(moves.REBALANCE, self._handle_rebalance)
@@ -498,6 +498,10 @@ class ControlApi:
             return result, reply
 
         return (await requests.change_with_result(context, plan_rebalance))[1]
+
+    def _watch_objects(self, _context: Context, request: control.WatchObjects) -> AsyncIterator[control.ObjectEvents]:
+        self._requests.reject_if_superseded()
+        return self._watches.watch(request)
 
     async def _stream_backup(self, context: Context, request: backup.BackupRequest) -> AsyncIterator[backup.BackupItem]:
         await self._requests.readable(stale=False)

@@ -39,7 +39,7 @@ from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import (
     backup,
@@ -53,6 +53,7 @@ from swarmbus.kit.messages import (
     stored_operations,
     volumes,
 )
+from swarmbus.kit.messages.consensus import SUPERSEDED_MESSAGE
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
@@ -278,10 +279,16 @@ class RequestProcessor:
     async def readable(self, *, stale: bool, remaining_s: float | None = None) -> None:
         """Wait until the local state is current enough to read. A ``stale`` read waits only for the initial state."""
         if stale:
+            self.reject_if_superseded()
             await self._reads.wait_for_initial_sync(remaining_s)
         else:
             await self.leader.ensure_leader(remaining_s)
             await self._reads.fresh()
+
+    def reject_if_superseded(self) -> None:
+        """Raise Unavailable if the local state belongs to a cluster that a forced new cluster replaced."""
+        if self.leader.raft is not None and self.leader.raft.is_superseded:
+            raise Unavailable(SUPERSEDED_MESSAGE)
 
     def permissions(self, context: Context) -> PermissionCheck:
         """Return the permission check for a caller in the current state."""

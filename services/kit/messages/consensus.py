@@ -8,7 +8,7 @@ authenticated peer, and is never taken from a field.
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, Cast, Feed, Owner
+from swarmbus.kit.messages.method import MANAGERS, Call, Cast, Feed, Owner
 from swarmbus.kit.model.value import Value
 
 
@@ -28,6 +28,26 @@ class NotAMember(Value, frozen=True, kw_only=True):
 
 RAFT = Cast(name="consensus.raft", message=RaftMessage, owner=Owner.RAFT, roles=MANAGERS)
 NOT_A_MEMBER = Cast(name="consensus.refused", message=NotAMember, owner=Owner.RAFT, roles=MANAGERS)
+
+
+class Membership(Value, frozen=True, kw_only=True):
+    """A manager's view of the Raft membership, from which the receiver can detect its own removal."""
+
+    configuration: bytes
+    """The members and removed members, in the msgpack format that the raft process defines."""
+
+
+COMPARE_MEMBERSHIP = Call(
+    name="consensus.compare",
+    request=Membership,
+    reply=Membership,
+    owner=Owner.RAFT,
+    roles=MANAGERS,
+    idempotent=True,
+    timeout_s=2.0,
+)
+SUPERSEDED_REMEDY = "run `swarmctl why` on a manager of the new cluster"
+SUPERSEDED_MESSAGE = f"a new cluster was forced without this manager: {SUPERSEDED_REMEDY}"
 
 
 class SnapshotRequest(Value, frozen=True, kw_only=True):

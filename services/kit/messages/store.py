@@ -154,6 +154,10 @@ class RaftStatus(Value, frozen=True, kw_only=True):
     """The number of times that a new cluster was forced, each of which may have lost committed writes."""
     forced_at: float = 0.0
     """When this member last forced a new cluster, in seconds since the epoch, or 0."""
+    is_superseded: bool = False
+    """Whether a new cluster was forced without this member, which therefore never votes or serves its store again."""
+    former_managers: tuple[NodeId, ...] = ()
+    """The nodes that a forced new cluster dropped, and that haven't connected with a new store since."""
 
 
 class Barrier(Value, frozen=True, kw_only=True):

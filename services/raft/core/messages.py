@@ -45,6 +45,8 @@ class Hello(Message, tag=1, frozen=True):
     """False while the sender is still joining."""
     sent_at: float = 0.0
     """The send time, on the sending process's clock."""
+    forced_count: int | None = None
+    """The number of forced new clusters in the sender's log, or None if its release doesn't report that."""
 
 
 class Append(Message, tag=2, frozen=True):

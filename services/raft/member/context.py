@@ -17,6 +17,7 @@ from swarmbus.raft.core.members import MemberRecord
 from swarmbus.raft.core.messages import AnyMessage
 from swarmbus.raft.core.outbox import Outbox
 from swarmbus.raft.core.peers import PeerTracker
+from swarmbus.raft.core.removal import Removal
 from swarmbus.raft.core.stale_state_detection import LogPosition, ReportedState
 from swarmbus.raft.core.state_machine import ReplicatedStateMachine
 from swarmbus.raft.member.handshake_counters import CounterFile
@@ -71,11 +72,16 @@ class MemberContext:
         self.catch_up_state = CatchUpTracker(clock.monotonic())
         self.outbox = Outbox(log.entries, self.send_now, heartbeat_s=timing.heartbeat_s)
         self.expelled = False
-        """Whether a peer reported that this member was removed from the cluster. The next message from a leader clears
-        it.
+        """Whether a peer reported this member's removal without evidence. The next message from a leader clears it."""
+        self.removal: Removal | None = None
+        """This member's proven removal, whose entry may never reach its own log.
 
-        This flag is needed because the removal entry may never reach this member's own log.
+        A removed member sends and receives no Raft messages, and doesn't serve its store.
         """
+        self.campaign_held_until = 0.0
+        """The earliest time for this member's first election, so that it can first detect its removal."""
+        self.had_leader = False
+        """Whether this process has led or followed a leader."""
         self._post = post
         self.consensus = Consensus(me=self.me, members=log.membership.ids, log=log, timing=timing, owner=owner)
         if machine.applied_index:
@@ -89,8 +95,16 @@ class MemberContext:
 
         The log is kept.
         """
+        assert self.removal is not Removal.SUPERSEDED, "a superseded log never rejoins"
         self.record = record
+        self.removal = None
         self.counter_file.reset_for_new_incarnation(record.incarnation)
+
+    def stop_participating(self, removal: Removal) -> None:
+        """Stop voting, campaigning, and leading."""
+        self.removal = removal
+        if self.is_leader:
+            self.consensus.adopt_term(self.me, self.term + 1)
 
     @property
     def is_leader(self) -> bool:
@@ -102,6 +116,8 @@ class MemberContext:
         """The known leader, or None if it hasn't sent a message for twice the maximum election timeout."""
         if self.is_leader:
             return self.me
+        if self.removal is not None:
+            return None
         silent_s = self.clock.monotonic() - self.elections.leader_contact_at
         return self.consensus.leader if silent_s < 2 * self.timing.election_timeout_max_s else None
 
@@ -115,10 +131,14 @@ class MemberContext:
         return sorted(self.member_ids - {self.me})
 
     @property
+    def other_members(self) -> list[MemberRecord]:
+        return [self.log.membership.latest.members[node_id] for node_id in self.other_member_ids]
+
+    @property
     def is_member(self) -> bool:
         """Whether this node is a voting member under its current incarnation (log directory ID)."""
         mine = self.log.membership.latest.members.get(self.me)
-        return mine is not None and mine.incarnation == self.record.incarnation
+        return self.removal is None and mine is not None and mine.incarnation == self.record.incarnation
 
     @property
     def incarnation_ids_by_node(self) -> dict[NodeId, str]:
@@ -162,7 +182,7 @@ class MemberContext:
         if self.is_leader:
             return "leader"
         gone = self.log.membership.latest.removed.get(self.me)
-        if self.expelled or (gone is not None and gone.incarnation == self.record.incarnation):
+        if self.removal or self.expelled or (gone is not None and gone.incarnation == self.record.incarnation):
             return "removed"
         if not self.is_member:
             return "joining"
@@ -226,7 +246,7 @@ class MemberContext:
 
     def send_now(self, peer: NodeId, message: AnyMessage) -> bool:
         """Send a message immediately. The message must not depend on state that isn't synced to disk yet."""
-        is_taken = self._post(peer, messages.encode(message))
+        is_taken = self.removal is None and self._post(peer, messages.encode(message))
         if is_taken:
             self._addressed.add(peer)
         return is_taken
@@ -244,6 +264,7 @@ class MemberContext:
             wants_reply=wants_reply,
             is_member=self.is_member,
             sent_at=self.clock.monotonic(),
+            forced_count=self.log.membership.latest.forced_count,
         )
         self.send_now(peer, hello)
 

@@ -115,6 +115,8 @@ class Member(MemberContext):
     @property
     def may_be_read(self) -> bool:
         """Whether the state can be served: it is current, or it is the best available because no leader is reachable."""
+        if self.removal is not None:
+            return False
         has_all = self.machine.state.version > 0 and self.machine.applied_index >= self.commit_index
         return self.is_caught_up or (has_all and self.catch_up_state.is_leaderless(self.clock.monotonic()))
 
@@ -139,6 +141,8 @@ class Member(MemberContext):
             or self.reading.has_pending_reads
             or self.counter_file.counters.must_be_written
         )
+        if self.removal is not None:
+            return float("inf")
         return 0.0 if in_progress else self.consensus.next_deadline
 
     # -- one iteration of the member's loop
@@ -237,6 +241,7 @@ class Member(MemberContext):
         self._led = self.is_leader
         if self.consensus.leader != self._known_leader:
             self._known_leader = self.consensus.leader
+            self.had_leader = self.had_leader or self._known_leader is not None
             self.reading.on_leader_lost()
             self._report.info("leader changed", leader=self._known_leader, term=self.term)
 
@@ -263,6 +268,8 @@ class Member(MemberContext):
 
     def find_unresponsive_peers(self) -> list[NodeId]:
         """Return the peers that appear connected but haven't sent a message within the timeout."""
+        if self.removal is not None:  # It ignores all messages.
+            return []
         now = self.clock.monotonic()
         return [
             peer
@@ -350,7 +357,8 @@ class Member(MemberContext):
         """
         now = self.clock.monotonic()
         waits = self.elections.is_deferring_to_candidate(now) or self.elections.has_recent_leader(now)
-        if not self.is_member or (waits and not self.elections.transfer):
+        is_held = now < self.campaign_held_until and not self.had_leader
+        if not self.is_member or is_held or (waits and not self.elections.transfer):
             return False
         if self.elections.transfer or self.elections.won_pre_vote(
             self.me, self.reported_state, self.incarnation_ids_by_node

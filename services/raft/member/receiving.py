@@ -45,10 +45,14 @@ class IncomingMessageHandler:
         self._stale_state = stale_state
         self._observers = observers
         self._verified: int | None = None
+        self._superseded: set[NodeId] = set()
+        """The peers whose last Hello came from a member of a cluster that this one replaced."""
 
     def receive(self, sender: NodeId, message: AnyMessage, now: float) -> None:
         """Handle a message from an authenticated sender."""
         member = self._member
+        if member.removal is not None or self._is_from_superseded_cluster(sender, message):
+            return
         if isinstance(message, messages.Hello):
             if member.peers.record_hello(sender, message, now):
                 member.outbox.reset_inflight(sender)
@@ -93,6 +97,21 @@ class IncomingMessageHandler:
         if message["reset"]:
             next_index = compute_resume_index(member.log.entries, member.commit_index, next_index)
         return messages.Ack(member.term, next_index, message["reset"], message["success"])
+
+    def _is_from_superseded_cluster(self, sender: NodeId, message: AnyMessage) -> bool:
+        """Return whether the sender is a member of the cluster that a forced new cluster replaced.
+
+        This member's log may not list it as removed, if it joined after that log ends. Its handshake counters would
+        then make this member appear stale, and its entries would overwrite the new cluster's.
+        """
+        if isinstance(message, messages.Hello):
+            latest = self._member.log.membership.latest
+            is_behind = message.forced_count is not None and message.forced_count < latest.forced_count
+            if message.is_member and is_behind and sender not in latest.members:
+                self._superseded.add(sender)
+            else:
+                self._superseded.discard(sender)
+        return sender in self._superseded
 
     def _should_accept_message(self, sender: NodeId, message: AnyMessage, now: float) -> bool:
         """Return whether to accept a message from a sender.

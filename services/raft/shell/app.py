@@ -20,6 +20,7 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.core.members import MemberRecord
+from swarmbus.raft.core.removal import Removal
 from swarmbus.raft.core.schema_compatibility import Vocabulary, collect_supported_schema_names
 from swarmbus.raft.member.handshake_counters import CounterFile
 from swarmbus.raft.member.member import Member
@@ -30,6 +31,7 @@ from swarmbus.raft.shell.keys import DataKeyFile, sync_key_file_with_autolock
 from swarmbus.raft.shell.links import CERTIFICATE_GRACE_S, PeerConnections
 from swarmbus.raft.shell.membership import MembershipController
 from swarmbus.raft.shell.registration import MemberRegistration, build_local_member_record
+from swarmbus.raft.shell.removal import RemovalDetector
 from swarmbus.raft.shell.run_loop import Driver
 from swarmbus.raft.shell.service import StoreService
 from swarmbus.raft.shell.transfer import SnapshotTransfer
@@ -90,6 +92,7 @@ class RaftApp:
         self._tasks.spawn("fetch", self._transfer.run())
         self._tasks.spawn("own record", self._registration.keep_member_record_updated())
         self._tasks.spawn("registration", self._registration.run())
+        self._tasks.spawn("removal", self._removal.run())
         self._tasks.spawn("lock", sync_key_file_with_autolock(keys, self.snapshots, self.driver, self._runtime.node))
         self._log.info(
             "Raft store started", members=len(self.member.member_ids), index=recovered.log.entries.last_index
@@ -177,7 +180,11 @@ class RaftApp:
             self._tasks,
             on_up=self._on_peer_connected,
             on_down=self._on_peer_disconnected,
+            on_rejected=self._on_key_rejected,
             other_addresses=self._get_alternate_peer_addresses,
+        )
+        self._removal = RemovalDetector(
+            self.driver, self._links, self._runtime.node, self._tasks, self._directory, self._disk
         )
         self.roster = MembershipController(
             self.driver,
@@ -224,6 +231,7 @@ class RaftApp:
         among_members = Table()
         among_members.on_cast(consensus.RAFT, self._handle_raft_message)
         among_members.on_cast(consensus.NOT_A_MEMBER, self._receive_rejection)
+        among_members.on_call(consensus.COMPARE_MEMBERSHIP, self._removal.serve)
         among_members.on_feed(consensus.SNAPSHOT, self._transfer.serve)
         bus, listen = self._runtime.bus, self._settings.listen_address
         port = await bus.listen_remote(listen.host, listen.port, among_members, grace_s=CERTIFICATE_GRACE_S)
@@ -269,23 +277,18 @@ class RaftApp:
         if self._rejections.get(peer) != rejection.reason:
             self._rejections[peer] = rejection.reason
             self._log.warning("another manager rejected this node as a Raft member", peer=peer, reason=rejection.reason)
-        if rejection.removed and peer in self.member.member_ids and not self.member.expelled:
-            self.member.expelled = True
-            self.driver.wake()
-            self._tasks.spawn("report managers", self._report_managers_from_log())
+        if rejection.removed and self.member.removal is None:
+            self._removal.compare_with(peer, reports_removal=True)
 
-    async def _report_managers_from_log(self) -> None:
-        """Report the managers that the Raft log lists to this node's supervisor.
-
-        If this node was the leader, it might not know of any other current manager.
-        """
-        await self._runtime.node.report_managers(tuple(self._registration.other_managers(by_log=True)))
+    def _on_key_rejected(self, peer: NodeId) -> None:
+        self._removal.on_key_rejected(peer)
 
     def _send_to_peer(self, peer: NodeId, data: bytes) -> bool:
         return self._links.send(peer, data)
 
     def _on_peer_connected(self, peer: NodeId) -> None:
         self.member.on_peer_connected(peer)
+        self._removal.compare_with(peer)
         self.driver.wake()
 
     def _on_peer_disconnected(self, peer: NodeId) -> None:
@@ -333,7 +336,7 @@ class RaftApp:
             if peer not in wanted or peer == member.consensus.leader
         }
         wanted.pop(member.me, None)
-        self._links.set_members(wanted)
+        self._links.set_members({} if member.removal is Removal.SUPERSEDED else wanted)
 
     async def _maintain_peer_connections(self) -> None:
         while True:

@@ -15,7 +15,7 @@ from swarmbus.kit.bus.api import Bus, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import BackOff
-from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unauthenticated
+from swarmbus.kit.errors import Distrusted, FailedPrecondition, SwarmError, Unauthenticated
 from swarmbus.kit.messages.consensus import NOT_A_MEMBER, RAFT, NotAMember, RaftMessage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.log import Log
@@ -48,6 +48,7 @@ class PeerConnections:
         *,
         on_up: PeerCallback,
         on_down: PeerCallback,
+        on_rejected: PeerCallback,
         other_addresses: Callable[[NodeId], tuple[str, ...]],
     ) -> None:
         """``other_addresses`` returns addresses to try if a node doesn't respond at its recorded address.
@@ -58,6 +59,7 @@ class PeerConnections:
         self._tasks = tasks
         self._on_up = on_up
         self._on_down = on_down
+        self._on_rejected = on_rejected
         self._other_addresses = other_addresses
         self._links: dict[NodeId, _PeerConnection] = {}
         self._log = Log("links")
@@ -109,7 +111,7 @@ class PeerConnections:
     async def check_reachable(self, record: MemberRecord) -> None:
         """Verify that a joining node is reachable at its advertised address. Raises FailedPrecondition."""
         try:
-            connection = await self._dial(record)
+            connection = await self.dial(record)
         except SwarmError as error:
             raise FailedPrecondition(
                 f"could not connect to prospective new cluster member using its advertised address {record.raft_addr}: {error}"
@@ -122,9 +124,11 @@ class PeerConnections:
         while True:
             addresses = (link.record.raft_addr, *self._other_addresses(link.record.node_id))
             try:
-                connection = await self._dial(replace(link.record, raft_addr=addresses[failures % len(addresses)]))
+                connection = await self.dial(replace(link.record, raft_addr=addresses[failures % len(addresses)]))
             except SwarmError as error:
                 failures += 1
+                if isinstance(error, Unauthenticated) and not isinstance(error, Distrusted):
+                    self._on_rejected(link.record.node_id)
                 if str(error) != reported:
                     reported = str(error)
                     self._log.debug("failed to connect to raft peer", peer=link.record.node_id, reason=reported)
@@ -149,7 +153,8 @@ class PeerConnections:
                 self._on_down(peer)
             await connection.close()
 
-    async def _dial(self, record: MemberRecord) -> Connection:
+    async def dial(self, record: MemberRecord) -> Connection:
+        """Open a connection that isn't a link. The caller closes it."""
         host, port = parse_address(record.raft_addr, path="raft_addr")
         address = RemoteAddress(host=host, port=port, certificate=record.certificate, grace_s=CERTIFICATE_GRACE_S)
         connection = await self._bus.dial(address, timeout_s=DIAL_TIMEOUT_S)

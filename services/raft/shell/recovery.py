@@ -19,6 +19,7 @@ from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem, make_direct
 from swarmbus.raft.core.commands import encode_membership
 from swarmbus.raft.core.entries import NO_OP, Entry
 from swarmbus.raft.core.members import MemberRecord, MembershipChange, MembershipChangeKind
+from swarmbus.raft.core.removal import Removal
 from swarmbus.raft.core.snapshot import Head, SnapshotAssembler
 from swarmbus.raft.core.state_machine import ReplicatedStateMachine
 from swarmbus.raft.member.encrypted_files import RECOVERY_HINT
@@ -186,6 +187,8 @@ def force_new_cluster(directory: Path, log: Log, survivor: MemberRecord, disk: D
     change = MembershipChange(kind=MembershipChangeKind.ONLY, member=survivor, is_counted=True)
     log.append(Entry(encode_membership(change), log.entries.last_index + 1, max(log.term, log.entries.last_term)))
     log.sync()
+    for removal in Removal:
+        disk.remove(directory / removal)
     disk.write_atomic(done, b"")
     return True
 

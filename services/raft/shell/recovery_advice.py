@@ -81,20 +81,20 @@ def format_recovery_advice(advice: QuorumRecoveryAdvice, positions: Sequence[Mem
         lines += [f"  {member}" for member in advice.missing]
     lines += [
         "",
-        "1. Stop the other managers, and make sure that they stay stopped:",
+        "1. Stop the other managers that you can reach:",
         *(f"     {other}" for other in others),
     ]
     lines += [
-        f"2. Stop {chosen.node_id} and start it once with its usual options and --force-new-cluster:",
+        f"2. Stop {chosen.node_id} and start it once with --force-new-cluster:",
         *(
             [f"     rm {shlex.quote(f'{advice.state_dir}/raft/{FORCED}')}   # otherwise the flag has no effect"]
             if advice.was_forced
             else []
         ),
-        f"     supervisor up --state-dir {shlex.quote(advice.state_dir)} … --force-new-cluster",
+        f"     supervisor up --state-dir {shlex.quote(advice.state_dir)} --force-new-cluster",
         "3. On each other manager that still has its disk, move the raft directory aside and start the node as "
         "usual. It rejoins with the same identity:",
-        "     mv DIR/raft DIR/raft.old; supervisor up --state-dir DIR …",
+        "     supervisor down --state-dir DIR; mv DIR/raft DIR/raft.old; supervisor up --state-dir DIR",
         "   To replace managers that are gone, join new ones with the manager token, and remove the old nodes:",
         "     swarmctl cluster join-token manager; swarmctl node rm NODE",
     ]

@@ -18,6 +18,7 @@ from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.runtime.log import Log
 from swarmbus.raft.core.members import MemberRecord
+from swarmbus.raft.core.removal import Removal
 from swarmbus.raft.core.schema_compatibility import Vocabulary, compress_schema_names
 from swarmbus.raft.shell.links import PeerConnections
 from swarmbus.raft.shell.membership import MembershipController
@@ -86,7 +87,7 @@ class MemberRegistration:
 
     async def run(self) -> None:
         """Join the cluster, rejoin after a removal, and register address or certificate changes, even during a join."""
-        while True:
+        while self._may_register:
             await self._register()
             await self._driver.until(lambda: not self._is_registered)
 
@@ -106,6 +107,11 @@ class MemberRegistration:
         }
         known.pop(self._member.me, None)
         return list(known.values())
+
+    @property
+    def _may_register(self) -> bool:
+        """Whether this member's log can be part of the cluster. Only the old cluster would accept a superseded one."""
+        return self._member.removal is not Removal.SUPERSEDED
 
     @property
     def _is_registered(self) -> bool:
@@ -144,7 +150,7 @@ class MemberRegistration:
         # addresses only from managers that it can reach.
         sources = cycle((False, True))
         try:
-            while not self._is_registered:
+            while self._may_register and not self._is_registered:
                 link.set_managers(self.other_managers(by_log=next(sources)))
                 try:
                     await self._try_to_register(link)
@@ -172,6 +178,8 @@ class MemberRegistration:
 
     def _rejoin_with_new_incarnation(self) -> None:
         """Switch to a new incarnation (membership ID), which is required after a removal. The log remains valid."""
+        if not self._may_register:  # The removal was proven during the request.
+            return
         self._change_incarnation()
         self._member.change_incarnation(self._record())
         for peer in self._links.connected_peer_ids:
@@ -180,6 +188,9 @@ class MemberRegistration:
 
     async def _request_join(self, link: ManagerLink) -> bool:
         """Send a join request to the leader. Return False if the leader requires a new incarnation."""
+        connection = await link.wait_for_connection(timeout_s=SEARCH_TIMEOUT_S)
+        if not self._may_register:
+            return False
         record = self._member.record
         request = store.JoinRequest(
             raft_addr=record.raft_addr,
@@ -187,9 +198,8 @@ class MemberRegistration:
             certificate=record.certificate,
             incarnation=record.incarnation,
             vocabulary=record.vocabulary,
-            is_older=self._member.is_stale,
+            is_older=self._member.is_stale or self._member.removal is not None,
         )
-        connection = await link.wait_for_connection(timeout_s=SEARCH_TIMEOUT_S)
         try:
             reply = await connection.call(store.JOIN, request)
         except SwarmError as error:

@@ -22,6 +22,7 @@ from swarmbus.kit.state.tables import Table as StoreTable
 from swarmbus.kit.state.transaction import StoredObjectChange, TxResult
 from swarmbus.kit.wire.chunking import split_stream_message
 from swarmbus.raft.core.members import MemberRecord
+from swarmbus.raft.core.removal import Removal, list_dropped_members
 from swarmbus.raft.core.schema_compatibility import find_unsupported_names
 from swarmbus.raft.core.watch_buffer import WatchRingBuffer
 from swarmbus.raft.shell.audit import AuditService
@@ -123,7 +124,7 @@ class StoreService:
         member has reached the watcher's version or has applied all entries up to ``last``.
         """
         machine = self._machine
-        if not version:
+        if not version or self._member.removal is not None:
             return self._member.may_be_read
         return version <= machine.state.version or machine.applied_index >= min(
             last, self._member.log.entries.last_index
@@ -180,6 +181,12 @@ class StoreService:
             managers=tuple(sorted(self._machine.managers)) if member.is_caught_up else (),
             forced_count=member.log.membership.latest.forced_count,
             forced_at=self._forced_at,
+            is_superseded=member.removal is Removal.SUPERSEDED,
+            former_managers=tuple(
+                dropped.node_id
+                for dropped in list_dropped_members(member.log.membership.latest)
+                if member.peers.incarnation(dropped.node_id) in {"", dropped.incarnation}
+            ),
         )
 
     def _build_member_status(self, record: MemberRecord, leader: NodeId | None) -> store.Member:

@@ -15,6 +15,8 @@ async def until_manager_serves(bus: Bus, *, raft: str, control_socket: str) -> N
     """Wait until the manager is ready. Raises a SwarmError if its state can't be determined yet."""
     async with _open_local_connection(bus, raft) as connection, connection.open(store.STATUS_FEED, Empty()) as statuses:
         async for status in statuses:
+            if status.is_superseded:  # The node runs the new cluster's tasks, and never serves the control API.
+                return
             if status.state != "joining":
                 break
     async with _open_local_connection(bus, control_socket) as connection:

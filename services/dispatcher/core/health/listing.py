@@ -16,7 +16,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.credentials import find_ca_issues, find_user_issues
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.nodes import find_node_issues
-from swarmbus.dispatcher.core.health.quorum import find_quorum_issues
+from swarmbus.dispatcher.core.health.quorum import find_former_manager_issues, find_quorum_issues
 from swarmbus.dispatcher.core.health.root_causes import CHAIN_MAX, link_and_sort_issues
 from swarmbus.dispatcher.core.health.services import find_service_issues
 from swarmbus.dispatcher.core.health.stored_operations import list_operation_issues
@@ -47,6 +47,7 @@ def list_issues(context: IssueContext) -> Iterator[IssuesReply]:
     add_unique_issues(find_volume_driver_issues(context))
     add_unique_issues(list_operation_issues(context))
     add_unique_issues(find_quorum_issues(context))
+    add_unique_issues(find_former_manager_issues(context))
     add_unique_issues(find_user_issues(context))
     add_unique_issues(find_ca_issues(context))
     for part in load_parts(HealthPart):

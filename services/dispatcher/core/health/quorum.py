@@ -1,4 +1,4 @@
-"""Detects a cluster that has lost its quorum, or would lose it if one more manager failed.
+"""Detects a cluster that has lost its quorum, or would lose it if one more manager failed, and former managers.
 
 A cluster with a single manager isn't reported, because that is a deliberate choice. A cluster with two is: it has the
 same fault tolerance, and twice as many managers that can fail.
@@ -52,6 +52,29 @@ def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
         **remedy.fields,
         caused_by=get_node_issue_key(absent[0].node_id) if absent else "",
     )
+
+
+def find_former_manager_issues(context: IssueContext) -> Iterator[Issue]:
+    """Yield the managers that a forced new cluster dropped. One that is down already has an issue."""
+    for node_id in () if context.raft is None else context.raft.former_managers:
+        node = context.state.nodes.get(node_id)
+        if node is None or node.spec.desired_role is not Role.MANAGER or node.status.state is not NodeState.READY:
+            continue
+        name, reference = node.name or node.id, format_node_reference(context.view, node.id)
+        remedy = suggest(
+            "run ",
+            swarmctl("node demote", reference),
+            ", which moves that store to raft.old in its state directory. To make it a manager again, then run ",
+            swarmctl("node promote", reference),
+        )
+        yield Issue(
+            kind="node",
+            id=f"{node.id}:old-store",
+            name=name,
+            severity=WARN,
+            text=f"node {name} is a former manager: it has the store from before --force-new-cluster, and can't vote",
+            **remedy.fields,
+        )
 
 
 def is_expected_to_vote(context: IssueContext, member: Member) -> bool:

@@ -1,0 +1,120 @@
+"""Tests that a removed manager stays out of every cluster, and that a copy of its store can't stop the real one."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from swarmbus.kit.messages.store import RaftStatus
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Node
+from swarmbus.kit.state.transaction import create
+from tests.support.components.raft_managers import RaftManager, RaftManagers, run_with_managers
+
+
+def is_removed(status: RaftStatus) -> bool:
+    return status.state == "removed"
+
+
+async def force_cluster(managers: RaftManagers, names: str) -> tuple[RaftManager, list[RaftManager]]:
+    """Lose all managers, and force a new cluster on the first. Return it and the lost ones."""
+    await managers.grow(*names)
+    await (await managers.leader()).client().propose([create(Node(id=NodeId("x")))])
+    for manager in managers.all.values():
+        await manager.client().read_barrier()
+    await managers.close()
+    survivor, *lost = managers.all.values()
+    await survivor.start(force_new_cluster=True)
+    await managers.until(survivor, lambda status: status.ready)
+    return survivor, lost
+
+
+@pytest.mark.parametrize("names", ["abc", "abcde"])
+def test_lost_managers_that_start_together_never_elect_leader(tmp_path: Path, names: str) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        survivor, lost = await force_cluster(managers, names)
+        for _ in range(2):
+            for manager in lost:
+                await manager.start()
+            for manager in lost:
+                status = await managers.until(manager, is_removed)
+                assert (status.leader, status.is_superseded) == (None, True)
+                assert not manager.app.member.had_leader
+                assert not manager.app.member.may_be_read
+            for manager in lost:
+                await manager.kill()
+            await survivor.kill()  # The second start has only the files as evidence.
+
+    run_with_managers(tmp_path, scenario)
+
+
+def test_old_cluster_stops_when_one_of_its_managers_reaches_new_cluster(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        survivor, lost = await force_cluster(managers, "abcde")
+        for manager in lost:
+            managers.network.partition(survivor.name, manager.name)
+            await manager.start()
+        leader = (await managers.until(lost[0], lambda status: status.leader is not None)).leader
+        follower = next(manager for manager in lost if manager.name != leader)
+        managers.network.restore(survivor.name, follower.name)
+        for manager in lost:
+            assert (await managers.until(manager, is_removed)).leader is None
+            assert {peer.node_id for peer in manager.node.facts.managers} == {survivor.name, manager.name}
+        assert (await survivor.status()).former_managers == ("b", "c", "d", "e")
+
+    run_with_managers(tmp_path, scenario)
+
+
+def test_superseded_store_can_be_forced_without_stopping_new_cluster(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        survivor, (rival, _) = await force_cluster(managers, "abc")
+        await rival.start()
+        await managers.until(rival, is_removed)
+        for is_forced in (True, False, True):  # The rival ends with the higher forced count.
+            await rival.kill()
+            await rival.start(force_new_cluster=is_forced)
+            await managers.until(rival, lambda status: status.ready and status.version == 1)
+        await survivor.app._removal.serve(None, rival.app._removal._encode_evidence())
+        await survivor.client().propose([create(Node(id=NodeId("y")))])
+
+    run_with_managers(tmp_path, scenario)
+
+
+def test_manager_that_joined_after_restored_copy_does_not_stop_forced_cluster(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        await managers.grow("a")
+        survivor = managers.all["a"]
+        await survivor.stop()
+        shutil.copytree(survivor.directory, tmp_path / "copy")
+        await survivor.start()
+        await managers.grow("b", "c")
+        await managers.close()
+        shutil.rmtree(survivor.directory)
+        (tmp_path / "copy").rename(survivor.directory)
+        await survivor.start(force_new_cluster=True)
+        for name in "bc":
+            await managers.all[name].start()
+        for name in "bc":
+            await managers.until(managers.all[name], is_removed)
+        await survivor.client().propose([create(Node(id=NodeId("y")))])
+        assert not survivor.app.member.is_stale
+
+    run_with_managers(tmp_path / "homes", scenario)
+
+
+def test_removed_manager_remembers_removal_after_restart(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        await managers.grow("a", "b", "c")
+        leader = await managers.leader()
+        removed = next(manager for manager in managers.all.values() if manager is not leader)
+        await removed.kill()
+        await leader.app.roster.remove_member(NodeId(removed.name))
+        await removed.start()
+        await managers.until(removed, is_removed)
+        await managers.close()
+        await removed.start()
+        assert is_removed(await removed.status())
+
+    run_with_managers(tmp_path, scenario)
