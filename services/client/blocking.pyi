@@ -72,14 +72,28 @@ class BlockingBackups:
 class BlockingClusters:
     def get(self, ref: str = DEFAULT, *, stale: bool = False) -> Cluster: ...
     def list(self, *, stale: bool = False) -> tuple[Cluster, ...]: ...
-    def update(self, ref: str, change: Callable[[ClusterSpec], ClusterSpec]) -> Cluster: ...
+    def update(
+        self, ref: str, change: Callable[[ClusterSpec], ClusterSpec], *, disable_autolock: bool = False
+    ) -> Cluster: ...
     def put(
-        self, version: int, spec: ClusterSpec, *, rotate_worker: bool = False, rotate_manager: bool = False
+        self,
+        version: int,
+        spec: ClusterSpec,
+        *,
+        rotate_worker: bool = False,
+        rotate_manager: bool = False,
+        disable_autolock: bool = False,
     ) -> Cluster: ...
     def unlock_key(self) -> str: ...
     def rotate_unlock_key(self, ref: str = DEFAULT) -> Cluster: ...
     def rotate_root(
-        self, ref: str = DEFAULT, *, certificate: bytes = b"", key: bytes = b"", signers: tuple[ExternalCa, ...] = ()
+        self,
+        ref: str = DEFAULT,
+        *,
+        certificate: bytes = b"",
+        key: bytes = b"",
+        signers: tuple[ExternalCa, ...] = (),
+        remove_external_ca: bool = False,
     ) -> Cluster: ...
     def abort_root_rotation(self, ref: str = DEFAULT) -> Cluster: ...
     def rotate_tokens(

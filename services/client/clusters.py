@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -9,11 +10,16 @@ from msgspec.structs import replace
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
 from swarmbus.kit.deprecation import old_names
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.messages import control, identity
 from swarmbus.kit.model.cluster_specs import ClusterSpec, ExternalCa
 from swarmbus.kit.model.objects import Cluster
 
 DEFAULT = "default"
+ROTATION_START_TIMEOUT_S = 90.0
+"""How long ``rotate_root`` waits for the leader to start a rotation, or to report why it can't."""
+ROTATION_POLL_S = 0.2
+_PENDING_HINT = "The leader keeps trying: check `swarmctl cluster inspect`, or run `swarmctl cluster rotate-ca --abort`"
 
 
 class Clusters:
@@ -35,24 +41,40 @@ class Clusters:
         """Return all clusters."""
         return (await self.get(stale=stale),)
 
-    async def update(self, ref: str, change: Callable[[ClusterSpec], ClusterSpec]) -> Cluster:
+    async def update(
+        self, ref: str, change: Callable[[ClusterSpec], ClusterSpec], *, disable_autolock: bool = False
+    ) -> Cluster:
         """Update the cluster's spec. ``change`` is called again after a concurrent write.
+
+        A spec that disables autolock requires ``disable_autolock``.
 
         >>> from msgspec.structs import replace
         >>> await client.clusters.update("default", lambda spec: replace(spec, auto_lock_managers=True))  # doctest: +SKIP
         """
 
         def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
-            return control.UpdateClusterRequest(version=cluster.meta.version, spec=change(cluster.spec))
+            return control.UpdateClusterRequest(
+                version=cluster.meta.version, spec=change(cluster.spec), disable_autolock=disable_autolock
+            )
 
         return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
 
     async def put(
-        self, version: int, spec: ClusterSpec, *, rotate_worker: bool = False, rotate_manager: bool = False
+        self,
+        version: int,
+        spec: ClusterSpec,
+        *,
+        rotate_worker: bool = False,
+        rotate_manager: bool = False,
+        disable_autolock: bool = False,
     ) -> Cluster:
         """Replace the spec that was read at ``version``, and optionally rotate the join tokens. Raises Conflict."""
         request = control.UpdateClusterRequest(
-            version=version, spec=spec, rotate_worker_token=rotate_worker, rotate_manager_token=rotate_manager
+            version=version,
+            spec=spec,
+            rotate_worker_token=rotate_worker,
+            rotate_manager_token=rotate_manager,
+            disable_autolock=disable_autolock,
         )
         return await self._all.put(DEFAULT, control.UPDATE_CLUSTER, request)
 
@@ -69,29 +91,67 @@ class Clusters:
         return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
 
     async def rotate_root(
-        self, ref: str = DEFAULT, *, certificate: bytes = b"", key: bytes = b"", signers: tuple[ExternalCa, ...] = ()
+        self,
+        ref: str = DEFAULT,
+        *,
+        certificate: bytes = b"",
+        key: bytes = b"",
+        signers: tuple[ExternalCa, ...] = (),
+        remove_external_ca: bool = False,
     ) -> Cluster:
         """Start a rotation to the given root certificate (PEM), or to a generated one. Every node renews its
-        certificate.
+        certificate. Raises FailedPrecondition if the rotation can't start.
 
-        If you omit the key, ``signers`` must list the external CAs that hold it.
+        If you omit the key, ``signers`` must list the external CAs that hold it. A cluster with an external CA accepts
+        another kind of root only with ``remove_external_ca``.
         """
 
-        def set_new_root_ca(spec: ClusterSpec) -> ClusterSpec:
-            force = spec.ca.force_rotate if certificate else spec.ca.force_rotate + 1
-            ca = replace(
-                spec.ca, signing_ca_cert=certificate, signing_ca_key=key, force_rotate=force, external_cas=signers
+        def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
+            root, ca = cluster.root_ca, cluster.spec.ca
+            if root.intermediates and certificate.split() == root.ca_cert.split():
+                raise FailedPrecondition(
+                    "the certificate is already the cluster's root: create a new root on the external CA. To change "
+                    "only the server, run `swarmctl cluster update --external-ca SIGNER`"
+                )
+            force = ca.force_rotate if certificate else max(ca.force_rotate, root.last_forced_rotation) + 1
+            ca = replace(ca, signing_ca_cert=certificate, signing_ca_key=key, force_rotate=force, external_cas=signers)
+            return control.UpdateClusterRequest(
+                version=cluster.meta.version, spec=replace(cluster.spec, ca=ca), remove_external_ca=remove_external_ca
             )
-            return replace(spec, ca=ca)
 
-        return await self.update(ref, set_new_root_ca)
+        def has_started(cluster: Cluster) -> bool:
+            root = cluster.root_ca.rotation or cluster.root_ca
+            if not certificate:
+                return cluster.root_ca.last_forced_rotation >= cluster.spec.ca.force_rotate
+            return root.ca_cert == certificate and (bool(key or root.intermediates) or not signers)
+
+        cluster = await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
+        try:
+            async with asyncio.timeout(ROTATION_START_TIMEOUT_S):
+                while not has_started(cluster):
+                    if problem := cluster.root_ca.problem:
+                        raise FailedPrecondition(f"the root CA rotation is blocked: {problem}. {_PENDING_HINT}")
+                    await asyncio.sleep(ROTATION_POLL_S)
+                    cluster = await self.get(ref)
+        except TimeoutError:
+            raise DeadlineExceeded(f"the root CA rotation has not started. {_PENDING_HINT}") from None
+        return cluster
 
     async def abort_root_rotation(self, ref: str = DEFAULT) -> Cluster:
         """Abort a root rotation and keep the current root."""
-        root = (await self.get(ref)).root_ca.ca_cert
-        return await self.update(
-            ref, lambda spec: replace(spec, ca=replace(spec.ca, signing_ca_cert=root, signing_ca_key=b""))
-        )
+
+        def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
+            root, ca = cluster.root_ca, cluster.spec.ca
+            # Drop the signers that only the rotation needed. A root whose key is in the cluster needs none.
+            kept = tuple(each for each in ca.external_cas if root.intermediates and each.serves_root(root.ca_cert))
+            aborted = replace(ca, signing_ca_cert=root.ca_cert, signing_ca_key=b"", external_cas=kept)
+            return control.UpdateClusterRequest(
+                version=cluster.meta.version,
+                spec=replace(cluster.spec, ca=aborted),
+                remove_external_ca=bool(ca.external_cas and not kept),
+            )
+
+        return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
 
     @old_names(lives_s="ttl_s")
     async def rotate_tokens(

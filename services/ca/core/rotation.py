@@ -167,7 +167,9 @@ def plan_rotation_completion(cluster: Cluster, worker_entropy: bytes, manager_en
         join_tokens=tokens,
         last_forced_rotation=cluster.root_ca.last_forced_rotation,
     )
-    return (build_update_op(_replace(cluster, root_ca=fresh)),)
+    signers = tuple(signer for signer in cluster.spec.ca.external_cas if signer.serves_root(rotation.ca_cert))
+    spec = _replace(cluster.spec, ca=_replace(cluster.spec.ca, external_cas=signers))
+    return (build_update_op(_replace(cluster, spec=spec, root_ca=fresh)),)
 
 
 def _plan_root_ca_update(cluster: Cluster, **changes: object) -> tuple[Op, ...]:

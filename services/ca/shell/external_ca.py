@@ -78,7 +78,7 @@ class ExternalCaClient:
         current signing root, which issues the client certificate for CAs that require one. Raises FailedPrecondition if
         no external CA is configured for ``anchor``, and Unavailable, with all reasons, if every CA fails.
         """
-        matching = [signer for signer in signers if signer.ca_cert.split() in ([], anchor.split())]
+        matching = [signer for signer in signers if signer.serves_root(anchor)]
         if not matching:
             raise FailedPrecondition("no external CA is configured for this root, and its key was not provided")
         reasons = []

@@ -202,23 +202,30 @@ def _add_rotate_root_arguments(parser: CommandParser) -> None:
         metavar="SIGNER",
         help=f"external CA that holds the new root CA key (alternative to --ca-key), in the form {FORM} (repeatable)",
     )
+    add_boolean_flag(
+        parser, "--remove-external-ca", help="stop using the external CA, and store the new root CA key in the cluster"
+    )
     add_boolean_flag(parser, "--abort", help="abort the rotation and keep the current root CA certificate")
     add_json_flag(parser)
 
 
 async def _rotate_root_ca(context: Context, flags: argparse.Namespace) -> None:
-    if flags.abort and (flags.ca_cert or flags.ca_key):
+    if flags.abort and (flags.ca_cert or flags.ca_key or flags.remove_external_ca):
         raise UsageError("--abort cannot be combined with a new root", "use only one of them")
     if bool(flags.ca_cert) != bool(flags.ca_key or flags.external_ca) or (flags.ca_key and flags.external_ca):
         hint = "use --ca-cert with either --ca-key or --external-ca, or none of them"
         raise UsageError("a custom root CA requires a certificate and either its key or an external CA", hint)
+    if flags.remove_external_ca and flags.external_ca:
+        raise UsageError("--remove-external-ca cannot be combined with --external-ca", "use only one of them")
     clusters = context.client.clusters
     if flags.abort:
         cluster = await clusters.abort_root_rotation()
     else:
         certificate, key = (_read_pem_file(path) if path else b"" for path in (flags.ca_cert, flags.ca_key))
         signers = tuple(replace(read_external_ca(each), ca_cert=certificate) for each in flags.external_ca)
-        cluster = await clusters.rotate_root(certificate=certificate, key=key, signers=signers)
+        cluster = await clusters.rotate_root(
+            certificate=certificate, key=key, signers=signers, remove_external_ca=flags.remove_external_ca
+        )
     context.output.print_line(to_json(cluster) if flags.json else cluster.id)
 
 
@@ -256,12 +263,14 @@ async def _update_cluster(context: Context, flags: argparse.Namespace) -> None:
         )
     ttl_s, uses = _parse_join_token_limits(reading, flags)
     old = await context.client.clusters.get(flags.name)
-    _apply_update_flags(reading, old.spec, flags)
+    changed = _apply_update_flags(reading, old.spec, flags)
     reading.raise_if_errors()
     cluster = old
     if any(value is not None for value in settings):
         cluster = await context.client.clusters.update(
-            flags.name, lambda spec: _apply_update_flags(ErrorCollector(), spec, flags)
+            flags.name,
+            lambda spec: _apply_update_flags(ErrorCollector(), spec, flags),
+            disable_autolock=old.spec.auto_lock_managers and not changed.auto_lock_managers,
         )
     new_secrets: list[str] = []
     if flags.rotate_join_token:

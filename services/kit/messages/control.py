@@ -129,6 +129,10 @@ class UpdateClusterRequest(Order, frozen=True, kw_only=True):
     """How long the new join tokens are valid. 0 means until they are rotated."""
     token_uses: int = 0
     """The number of nodes that can join with each new token. 0 means no limit."""
+    disable_autolock: bool = False
+    """Whether the spec may disable autolock."""
+    remove_external_ca: bool = False
+    """Whether the spec may remove the external CAs, or rotate to a root whose key is stored in the cluster."""
 
 
 class UpdateNodeRequest(Order, frozen=True, kw_only=True):

@@ -48,6 +48,10 @@ class ExternalCa(Value, frozen=True, kw_only=True):
     ca_cert: bytes = b""
     """The certificate that the external CA signs with, in PEM format. Defaults to the cluster's current root."""
 
+    def serves_root(self, certificate: bytes) -> bool:
+        """Return whether this CA may hold the key of a root certificate. Without ``ca_cert``, it may hold any."""
+        return self.ca_cert.split() in ([], certificate.split())
+
 
 class CaConfig(Value, frozen=True, kw_only=True):
     """Settings of the certificate authority."""

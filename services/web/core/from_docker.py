@@ -37,6 +37,11 @@ def parse_swarm_spec(value: object, old: ClusterSpec) -> ClusterSpec:
         limit = orchestration.get_int("TaskHistoryRetentionLimit", old.orchestration.task_history_retention_limit)
         labels = body.get_str_map("Labels") if body.has("Labels") else old.annotations.labels
         name = body.get_str("Name") or old.annotations.name
+        signers = tuple(_parse_external_ca(each) for each in ca.get_object_list("ExternalCAs"))
+        encryption = body.get_object("EncryptionConfig")
+        is_locked = (
+            encryption.get_bool("AutoLockManagers") if encryption.has("AutoLockManagers") else old.auto_lock_managers
+        )
         return replace(
             old,
             annotations=Annotations(name=name, labels=labels),
@@ -55,11 +60,11 @@ def parse_swarm_spec(value: object, old: ClusterSpec) -> ClusterSpec:
             ca=replace(
                 old.ca,
                 node_cert_expiry_s=ca.get_duration_s("NodeCertExpiry") or old.ca.node_cert_expiry_s,
-                external_cas=tuple(_parse_external_ca(each) for each in ca.get_object_list("ExternalCAs")),
+                external_cas=signers if ca.has("ExternalCAs") else old.ca.external_cas,
                 force_rotate=ca.get_int("ForceRotate", old.ca.force_rotate),
             ),
             log_driver=DriverConfig(name=log.get_str("Name"), options=log.get_str_map("Options")),
-            auto_lock_managers=body.get_object("EncryptionConfig").get_bool("AutoLockManagers"),
+            auto_lock_managers=is_locked,
         )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from aiohttp import web
-from msgspec.structs import replace
 
 from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.control import Filters
@@ -44,14 +43,13 @@ class SwarmHandlers:
             raise Conflict(errors.OUT_OF_SEQUENCE)
         rotates, body = parse_bool_query_param(request, "rotateManagerUnlockKey"), await read_json_body(request)
         spec = parse_swarm_spec(body, cluster.spec)
-        # Keep the autolock setting if the request omits it, so that rotating the unlock key doesn't disable autolock.
-        if rotates and not body.get("EncryptionConfig"):
-            spec = replace(spec, auto_lock_managers=cluster.spec.auto_lock_managers)
         await clusters.put(
             version,
             spec,
             rotate_worker=parse_bool_query_param(request, "rotateWorkerToken"),
             rotate_manager=parse_bool_query_param(request, "rotateManagerToken"),
+            # Only an explicit ``AutoLockManagers: false`` changes this setting.
+            disable_autolock=cluster.spec.auto_lock_managers and not spec.auto_lock_managers,
         )
         if rotates:
             await clusters.rotate_unlock_key()

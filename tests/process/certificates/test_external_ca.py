@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,14 +27,22 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
 
 @pytest.fixture
 def signer(tmp_path: Path) -> Iterator[str]:
+    with run_signer(tmp_path) as value:
+        yield value
+
+
+@contextmanager
+def run_signer(tmp_path: Path) -> Iterator[str]:
     """Run the signer as documented, and yield its ``--external-ca`` value."""
     command = (sys.executable, "examples/external_ca/signer.py", "--listen", "127.0.0.1:0")
     files = ("--dir", str(tmp_path / "ca"), "--auth-key-file", str(tmp_path / "secret"))
     with subprocess.Popen([*command, *files], cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         url = process.stdout.readline().split()[-1]
-        yield f"protocol=cfssl,url={url}authsign,cacert={tmp_path}/ca/root.pem,authkey={tmp_path}/secret"
-        process.terminate()
+        try:
+            yield f"protocol=cfssl,url={url}authsign,cacert={tmp_path}/ca/root.pem,authkey={tmp_path}/secret"
+        finally:
+            process.terminate()
 
 
 CFSSL = shutil.which("cfssl")
@@ -110,7 +119,8 @@ def test_cluster_rotates_from_external_root_ca_to_internal_ca_and_back(tmp_path:
         worker = swarm.join("n2")
         assert trusts_root(worker, external_root)
 
-        first.swarmctl("cluster", "rotate-ca")
+        assert "--remove-external-ca" in first.swarmctl("cluster", "rotate-ca", code=1)
+        first.swarmctl("cluster", "rotate-ca", "--remove-external-ca")
         nodes = (first, worker)
         wait_until(
             lambda: root_of(first).rotation is None and root_of(first).ca_cert != external_root,
@@ -122,11 +132,11 @@ def test_cluster_rotates_from_external_root_ca_to_internal_ca_and_back(tmp_path:
 
         certificate = str(tmp_path / "ca" / "root.pem")
         unreachable_ca = "protocol=cfssl,url=https://127.0.0.1:1/"
-        first.swarmctl("cluster", "rotate-ca", "--ca-cert", certificate, "--external-ca", unreachable_ca)
-        wait_until(
-            lambda: "Connect call failed" in first.swarmctl("cluster", "inspect"),
-            "`cluster inspect` reports the connection error",
+        error = first.swarmctl(
+            "cluster", "rotate-ca", "--ca-cert", certificate, "--external-ca", unreachable_ca, code=1
         )
+        assert "Connect call failed" in error
+        assert "Connect call failed" in first.swarmctl("cluster", "inspect")
         first.swarmctl("cluster", "rotate-ca", "--ca-cert", certificate, "--external-ca", signer)
         wait_until(
             lambda: root_of(first).rotation is None and root_of(first).ca_cert == external_root,
@@ -136,6 +146,29 @@ def test_cluster_rotates_from_external_root_ca_to_internal_ca_and_back(tmp_path:
         wait_until(lambda: all(trusts_root(node, external_root) for node in nodes), "every node trusts the new root")
         late = swarm.join("n3", via=first)
         assert trusts_root(late, external_root)
+
+
+def test_rotation_replaces_external_root_and_keeps_external_ca(tmp_path: Path, signer: str) -> None:
+    """These are the steps for a compromised manager, with a first attempt while the new signer is down."""
+    (tmp_path / "new").mkdir()
+    with Swarm(tmp_path) as swarm, run_signer(tmp_path / "new") as new_signer:
+        node = swarm.start("n1", "--external-ca", signer)
+        old, new = tmp_path / "ca" / "root.pem", tmp_path / "new" / "ca" / "root.pem"
+        rotate = ("cluster", "rotate-ca", "--ca-cert")
+
+        def list_signer_roots() -> list[bytes]:
+            with node.client() as client:
+                return [each.ca_cert for each in client.clusters.get().spec.ca.external_cas]
+
+        assert "already" in node.swarmctl(*rotate, str(old), "--external-ca", signer, code=1)
+        down = "protocol=cfssl,url=https://127.0.0.1:1/"
+        assert "blocked" in node.swarmctl(*rotate, str(new), "--external-ca", down, code=1)
+        node.swarmctl("cluster", "rotate-ca", "--abort")
+        assert list_signer_roots() == [old.read_bytes()]
+        node.swarmctl(*rotate, str(new), "--external-ca", new_signer)
+        node.swarmctl("cluster", "update", "--rotate-join-token", "worker", "--rotate-join-token", "manager")
+        wait_until(lambda: root_of(node).ca_cert == new.read_bytes(), "the cluster uses the new root", 60)
+        assert list_signer_roots() == [new.read_bytes()]
 
 
 @pytest.mark.system

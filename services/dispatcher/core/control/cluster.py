@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.core.base.results import RequestResult, check_version
+from swarmbus.dispatcher.core.control.cluster_protections import check_autolock, requests_rotation, resolve_ca_config
 from swarmbus.dispatcher.core.control.validate_root_ca import validate_root_ca
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.messages.control import UpdateClusterRequest
-from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.objects import Cluster, TokenLimits
 from swarmbus.kit.model.security.tokens import SECRET_BYTES, build_join_token
 from swarmbus.kit.model.validation.cluster_size_limits import (
@@ -20,7 +20,6 @@ from swarmbus.kit.model.validation.cluster_size_limits import (
     validate_settings_size,
 )
 from swarmbus.kit.model.validation.validate import validate_cluster_spec
-from swarmbus.kit.state.redaction import HIDDEN
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.kit.state.view import StoreView
 
@@ -33,14 +32,14 @@ UNLOCK_KEY_BYTES = 32
 def update_cluster(view: StoreView, request: UpdateClusterRequest, entropy: Entropy, now: float) -> RequestResult:
     cluster = find_cluster(view, "")
     check_version("cluster", cluster, request.version)
-    known = {signer.url: signer for signer in cluster.spec.ca.external_cas}
-    signers = tuple(
-        _keep_external_ca_auth_key(signer, known.get(signer.url)) for signer in request.spec.ca.external_cas
-    )
-    ca = replace(request.spec.ca, external_cas=signers)
+    check_autolock(cluster, request)
+    ca = resolve_ca_config(cluster, request)
     spec = replace(request.spec, ca=ca)
     current = cluster.root_ca.ca_cert
-    wrong_root = validate_root_ca(ca.signing_ca_cert, ca.signing_ca_key, current=current, now=now, signers=signers)
+    wanted = request.spec.ca
+    wrong_root = validate_root_ca(
+        wanted.signing_ca_cert, wanted.signing_ca_key, current=current, now=now, signers=ca.external_cas
+    )
     reject(validate_cluster_spec(spec) + validate_settings_size(spec) + wrong_root)
     tokens, digest = cluster.root_ca.join_tokens, cluster.root_ca.digest
     limits = _build_join_token_limits(request, now)
@@ -48,22 +47,17 @@ def update_cluster(view: StoreView, request: UpdateClusterRequest, entropy: Entr
         tokens = replace(tokens, worker=build_join_token(digest, entropy(SECRET_BYTES)), worker_limits=limits)
     if request.rotate_manager_token:
         tokens = replace(tokens, manager=build_join_token(digest, entropy(SECRET_BYTES)), manager_limits=limits)
+    # The caller waits for the outcome of its own request, and must not see the failure of an earlier one.
+    problem = "" if requests_rotation(cluster, wanted) else cluster.root_ca.problem
     fresh = replace(
         cluster,
         spec=spec,
-        root_ca=replace(cluster.root_ca, join_tokens=tokens),
+        root_ca=replace(cluster.root_ca, join_tokens=tokens, problem=problem),
         unlock_key=_resolve_unlock_key(cluster, request, entropy),
         revoked=tuple(each for each in cluster.revoked if each.expires_at + REVOKED_GRACE_S > now),
     )
     fresh = trim_to_size_limit(fresh)
     return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
-
-
-def _keep_external_ca_auth_key(signer: ExternalCa, known: ExternalCa | None) -> ExternalCa:
-    """Keep an external CA's stored auth key if the client sent back the redacted placeholder that it read."""
-    if signer.options.get("auth_key") != HIDDEN or known is None:
-        return signer
-    return replace(signer, options={**signer.options, "auth_key": known.options.get("auth_key", "")})
 
 
 def _build_join_token_limits(request: UpdateClusterRequest, now: float) -> TokenLimits:

@@ -45,6 +45,10 @@ def find_ca_issues(context: IssueContext) -> Iterator[Issue]:
     if context.state.cluster is None:
         return
     root, now = context.state.cluster.root_ca, context.now
+    if root.problem:
+        remedy = suggest("repair the external CA, or cancel a rotation with ", swarmctl("cluster rotate-ca --abort"))
+        text = f"the cluster's CA cannot get a new signing certificate: {root.problem}"
+        yield Issue(kind="certificate", id="ca:blocked", name="root-ca", severity=WARN, text=text, **remedy.fields)
     for name, pem in (("root", root.ca_cert), ("intermediate", root.intermediates)):
         issued_at, expires_at = parse_validity_period(pem)
         if not expires_at or not is_expiry_imminent(issued_at, expires_at, now):
