@@ -31,6 +31,7 @@ from swarmbus.ca.shell.external_ca import ExternalCaClient, make_signing_key
 from swarmbus.ca.shell.store import CaStore
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
+from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.objects import Cluster
 from swarmbus.kit.model.security.tokens import SECRET_BYTES
 from swarmbus.kit.runtime.log import Log
@@ -62,6 +63,7 @@ class RootCaRotator:
         self._requested_at = 0.0
         self._external_error: SwarmError | None = None
         self._external_failed_at = 0.0
+        self._failed_signers: tuple[ExternalCa, ...] = ()
         self._log = Log("rotation")
 
     async def run(self) -> None:
@@ -145,14 +147,16 @@ class RootCaRotator:
     async def _request_external_certificate(self, cluster: Cluster, anchor: bytes, key: bytes) -> RootCaMaterial:
         """Request a certificate for a signing key from an external CA.
 
-        A failure is recorded for users to see, and delays the next request.
+        A failure is recorded for users to see, and delays the next request to the same external CAs.
         """
         now_s = self._runtime.clock.monotonic()
-        if self._external_error is not None and now_s < self._external_failed_at + EXTERNAL_RETRY_S:
+        signers = cluster.spec.ca.external_cas
+        is_delayed = signers == self._failed_signers and now_s < self._external_failed_at + EXTERNAL_RETRY_S
+        if self._external_error is not None and is_delayed:
             raise self._external_error
         try:
             return await self._external.request_signing_certificate(
-                cluster.spec.ca.external_cas,
+                signers,
                 anchor=anchor,
                 key=key,
                 cluster_id=cluster.id,
@@ -160,7 +164,7 @@ class RootCaRotator:
                 client_issuer=get_root_trusted_by_all_nodes(cluster),
             )
         except (Unavailable, FailedPrecondition) as error:
-            self._external_error, self._external_failed_at = error, now_s
+            self._external_error, self._external_failed_at, self._failed_signers = error, now_s, signers
             await self._record_rotation_error(cluster, error)
             raise
 

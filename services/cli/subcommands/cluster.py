@@ -351,7 +351,9 @@ def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
         dispatcher=replace(spec.dispatcher, heartbeat_period_s=heartbeat_s),
         ca=replace(spec.ca, node_cert_expiry_s=expiry_s, external_cas=signers),
     )
-    reading.problems += validate_cluster_spec(changed)
+    # Don't validate the stored external CAs, whose auth keys are redacted.
+    given = replace(changed.ca, external_cas=signers if flags.external_ca else ())
+    reading.problems += validate_cluster_spec(replace(changed, ca=given))
     return changed
 
 
