@@ -19,12 +19,13 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+from itertools import count
 from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.runtime.files import FileLock, make_directory, write_atomic
+from swarmbus.kit.runtime.files import REAL_DISK, FileLock, make_directory, sync_directory, write_atomic
 from swarmbus.kit.runtime.host.former_node_ids import FORMER_IDS, VOLUME_RECORDS, record_former_node_id
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
@@ -34,6 +35,9 @@ DIRECTORIES = (("certificates", 0o755), ("raft", 0o700), ("worker", 0o700), ("ru
 
 DRIVERS = ("volume-drivers", "secret-drivers", "dns-drivers")
 """The directories in which the user installs driver executables for the node to run."""
+
+SUPERSEDED = "superseded"
+"""The file in ``raft/`` with which the raft process records that a new cluster was forced without this manager."""
 
 VOLUMES = "volumes"
 """The subdirectory of ``worker/`` that holds the data of named volumes."""
@@ -136,9 +140,26 @@ class Layout:
         (self._raft / "forced").unlink(missing_ok=True)
 
     def clear_store(self) -> None:
-        """Empty ``raft/`` and remove ``metrics/``. A demoted node needs neither."""
+        """Empty ``raft/`` and remove ``metrics/``. A demoted node needs neither.
+
+        A store that a forced new cluster replaced may have the only copy of some writes, so it moves to ``raft.old``.
+        """
+        if (self._raft / SUPERSEDED).exists():
+            self._copy_store_aside()
         _delete_directory_contents(self._raft)
         shutil.rmtree(self._metrics, ignore_errors=True)
+
+    def _copy_store_aside(self) -> None:
+        """Copy the store to an unused name. ``raft/`` may be a mount point, so it isn't renamed."""
+        names = (self.state_dir / (f"raft.old.{number}" if number else "raft.old") for number in count())
+        target, partial = next(path for path in names if not path.exists()), self.state_dir / ".half-raft.old"
+        shutil.rmtree(partial, ignore_errors=True)
+        shutil.copytree(self._raft, partial, ignore=shutil.ignore_patterns("lost+found"))
+        for path in (*partial.rglob("*"), partial):
+            (sync_directory if path.is_dir() else REAL_DISK.sync_existing_file)(path)
+        partial.rename(target)
+        sync_directory(self.state_dir)
+        self._log.info("old Raft store kept", path=str(target))
 
     def release(self) -> None:
         """Release the lock for the next supervisor. Idempotent."""

@@ -22,13 +22,14 @@ def test_lost_managers_stay_out_and_keep_their_stores(swarm: Swarm) -> None:
     second.stop()
     second.start()
 
-    def find_remedy() -> list[str]:
-        return re.findall(r"swarmctl (node \w+mote n2)", run_swarmctl("-s", first.control_socket, "why").stdout)
+    def explain() -> str:
+        return run_swarmctl("-s", first.control_socket, "why").stdout
 
-    wait_until(lambda: len(find_remedy()) == 2, "`why` reports the former manager")
-    demote, promote = find_remedy()
+    wait_until(lambda: "former manager" in explain(), "`why` reports the former manager")
+    assert "forced without this manager" in second.swarmctl("node", "ls", code=5)
+    demote, promote = re.findall(r"swarmctl (node \w+mote n2)", explain())
     first.swarmctl(*demote.split())
     first.swarmctl(*promote.split())
     wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "n2 is a manager again")
-    assert not find_remedy()
+    assert "former manager" not in explain()
     assert any((second.state_dir / "raft.old" / "log").iterdir())
