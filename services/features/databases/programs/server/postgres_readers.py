@@ -164,13 +164,14 @@ def wait_for_open_transactions(admin: Connection) -> None:
     """Wait for the transactions that may have granted something before the triggers existed. Raises Unavailable."""
     writers = "FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'"
     ids = quote_text(admin.fetch_value(f"SELECT coalesce(array_agg(backend_xid), '{{}}') {writers}"))
+    session = ""
     for _ in range(_TRANSACTION_WAIT_S * _CHECKS_PER_S):
         if not (session := admin.fetch_value(f"SELECT pid {writers} AND backend_xid = ANY ({ids})")):
             return
         admin.execute(f"SELECT pg_sleep({1 / _CHECKS_PER_S})")
     raise Unavailable(
         f"session {session} has an open transaction, which could let the first read-only role write: "
-        "try again after it has ended"
+        "try again after it has finished"
     )
 
 
