@@ -36,8 +36,8 @@ DIRECTORIES = (("certificates", 0o755), ("raft", 0o700), ("worker", 0o700), ("ru
 DRIVERS = ("volume-drivers", "secret-drivers", "dns-drivers")
 """The directories in which the user installs driver executables for the node to run."""
 
-SUPERSEDED = "superseded"
-"""The file in ``raft/`` with which the raft process records that a new cluster was forced without this manager."""
+REMOVED, SUPERSEDED = "removed", "superseded"
+"""The files in ``raft/`` that record an ordinary removal, and that a new cluster was forced without this manager."""
 
 VOLUMES = "volumes"
 """The subdirectory of ``worker/`` that holds the data of named volumes."""
@@ -139,12 +139,14 @@ class Layout:
         """Remove the marker with which raft ignores a ``--force-new-cluster`` that a user has left in a configuration."""
         (self._raft / "forced").unlink(missing_ok=True)
 
-    def clear_store(self) -> None:
+    def clear_store(self, *, may_be_superseded: bool = False) -> None:
         """Empty ``raft/`` and remove ``metrics/``. A demoted node needs neither.
 
         A store that a forced new cluster replaced may have the only copy of some writes, so it moves to ``raft.old``.
+        With ``may_be_superseded``, so does any store whose ordinary removal the raft process hasn't recorded.
         """
-        if (self._raft / SUPERSEDED).exists():
+        is_in_doubt = may_be_superseded and self.has_store() and not (self._raft / REMOVED).exists()
+        if is_in_doubt or (self._raft / SUPERSEDED).exists():
             self._copy_store_aside()
         _delete_directory_contents(self._raft)
         shutil.rmtree(self._metrics, ignore_errors=True)

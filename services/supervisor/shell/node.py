@@ -541,7 +541,8 @@ class Node:
             else:
                 await self._children.stop(MANAGER_STOP_STAGES)
                 self._needed_processes.clear()
-                self._layout.clear_store()
+                # A node that was demoted while it was down can get here before raft has contacted another manager.
+                self._layout.clear_store(may_be_superseded=not self._was_ready)
                 self._facts.set_unlock_key(b"", drop_older=True)
 
     async def _supervise_feature_process(self, name: str) -> None:

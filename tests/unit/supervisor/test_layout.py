@@ -167,3 +167,18 @@ def test_leaving_keeps_data_of_cluster_volume_that_is_still_published(tmp_path: 
     data.touch()
     Layout(tmp_path).remove_node_state()
     assert data.exists()
+
+
+@pytest.mark.parametrize(
+    ("marker", "may_be_superseded", "is_kept"),
+    [("superseded", False, True), ("other", True, True), ("removed", True, False), ("other", False, False)],
+)
+def test_demotion_keeps_store_that_cluster_may_lack(
+    tmp_path: Path, marker: str, may_be_superseded: bool, is_kept: bool
+) -> None:
+    for name in ("raft", "raft.old"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "raft" / marker).touch()
+    Layout(tmp_path).clear_store(may_be_superseded=may_be_superseded)
+    assert not any((tmp_path / "raft").iterdir())
+    assert (tmp_path / "raft.old.1" / marker).exists() == is_kept
