@@ -28,7 +28,7 @@ _CRC = struct.Struct("<I")
 PREAMBLE_BYTES = _PREAMBLE.size + _CRC.size
 _NONCE = struct.Struct("<IQ")
 RECOVERY_HINT = (
-    "nothing was changed. If the other managers are healthy, stop this node, remove its raft directory, and "
+    "nothing was changed. If the other managers are healthy, stop this node, move its raft directory aside, and "
     "start it again: it rejoins and downloads the state from them"
 )
 

@@ -48,8 +48,8 @@ The last entry can exceed the byte limit.
 CAUGHT_UP_ENTRIES = 64
 
 REJOIN_HINT = (
-    "Install the version that they run, stop this node, remove its raft directory, and start it again: it rejoins "
-    "and downloads the state from them"
+    "Install the version that they run, stop this node, move its raft directory aside, and start it again: it "
+    "rejoins and downloads the state from them"
 )
 
 

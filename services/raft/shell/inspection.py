@@ -39,7 +39,7 @@ class MemberAddress(msgspec.Struct, frozen=True, kw_only=True):
 class MemberLogPosition(msgspec.Struct, frozen=True, kw_only=True):
     """A member's log position, determined from its files alone.
 
-    The member with the greatest ``(last_term, last_index)`` is the most up to date (Raft §5.4.1).
+    The member with the greatest ``(forced_count, last_term, last_index)`` is the most up to date (Raft §5.4.1).
     """
 
     manager: MemberAddress | None
@@ -61,6 +61,8 @@ class MemberLogPosition(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes after the last complete frame, from a write that was never acknowledged."""
     was_forced: bool = False
     """Whether the member's last start forced a new cluster. The same settings won't force another one."""
+    forced_count: int = 0
+    """The number of forced new clusters in the log. A log with fewer belongs to a cluster that was replaced."""
 
 
 class EntrySummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,6 +140,7 @@ class RaftFileInspector:
             objects=len(machine.state),
             members=_member_addresses(self.log.membership.latest),
             torn_bytes=self.torn_bytes,
+            forced_count=self.log.membership.latest.forced_count,
             was_forced=(self._directory / FORCED).exists(),
         )
 

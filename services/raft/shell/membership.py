@@ -23,7 +23,7 @@ from swarmbus.raft.shell.run_loop import Driver
 
 LEADER_RESTORED_MESSAGE = (
     "the only manager was restored to an earlier state after this host started to join it: stop this node, "
-    "remove its raft directory, and start it again"
+    "move its raft directory aside, and start it again"
 )
 
 
@@ -71,7 +71,7 @@ class MembershipController:
                 if gone.may_return and self._wants_manager_role(record.node_id):
                     return False
                 raise FailedPrecondition(
-                    "this manager was removed: remove its raft directory so that it can join again"
+                    "this manager was removed: move its raft directory aside so that it can join again"
                 )
             if is_older:
                 return False

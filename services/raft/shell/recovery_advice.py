@@ -39,9 +39,10 @@ def compute_recovery_advice(positions: Sequence[MemberLogPosition]) -> QuorumRec
         raise FailedPrecondition(
             "none of these directories belongs to a manager: the nodes never joined, or were removed"
         )
-    best = max(members, key=lambda position: (position.last_term, position.last_index))
+    best = max(members, key=lambda position: (position.forced_count, position.last_term, position.last_index))
     assert best.manager is not None
-    seen = {position.manager.node_id for position in members if position.manager is not None}
+    current = [position for position in members if position.forced_count == best.forced_count]
+    seen = {position.manager.node_id for position in current if position.manager is not None}
     inspected = tuple(member for member in best.members if member.node_id in seen)
     return QuorumRecoveryAdvice(
         go_on_with=best.manager,

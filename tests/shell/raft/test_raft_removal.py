@@ -6,11 +6,14 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.state.transaction import create
+from swarmbus.raft.shell.inspection import RaftFileInspector
+from swarmbus.raft.shell.recovery_advice import compute_recovery_advice
 from tests.support.components.raft_managers import RaftManager, RaftManagers, run_with_managers
 
 
@@ -102,6 +105,17 @@ def test_manager_that_joined_after_restored_copy_does_not_stop_forced_cluster(tm
         assert not survivor.app.member.is_stale
 
     run_with_managers(tmp_path / "homes", scenario)
+
+
+def test_recovery_advice_prefers_forced_cluster_to_longer_old_log(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        survivor, (lost, _) = await force_cluster(managers, "abc")
+        await survivor.stop()
+        new, old = (RaftFileInspector(each.directory).compute_log_position() for each in (survivor, lost))
+        advice = compute_recovery_advice([replace(old, last_term=new.last_term + 1), new])
+        assert advice.go_on_with.node_id == survivor.name
+
+    run_with_managers(tmp_path, scenario)
 
 
 def test_removed_manager_remembers_removal_after_restart(tmp_path: Path) -> None:

@@ -163,7 +163,7 @@ def test_restored_single_manager_keeps_running_and_rejects_joining_member_with_n
         (tmp_path / "copy").rename(first.directory)
         await first.start()
         await first.app.driver.until(lambda: first.app.member.stale_recovery.ahead == {"b"})
-        with pytest.raises(FailedPrecondition, match="stop this node, remove its raft directory"):
+        with pytest.raises(FailedPrecondition, match="stop this node, move its raft directory aside"):
             await first.app.roster.add_or_update_member(joiner.app.member.record)
         await joiner.stop()
         shutil.rmtree(joiner.directory / "raft")
