@@ -26,7 +26,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.components.user_requests import annotate
@@ -50,7 +50,8 @@ class Hosts(MemorySwarm):
             (mount,) = self.state.spec(task.service_id, task.spec_version).task.container.mounts
             path = mount.source.replace("{{.Task.Slot}}", str(task.slot)).rstrip("/")
             if status.state in {TaskState.READY, TaskState.RUNNING} and path not in self.directories[node]:
-                if last := assigned[task.id].required_directories.get(mount.source):
+                if mount.source in assigned[task.id].used_directories:
+                    last = assigned[task.id].required_directories.get(mount.source, "")
                     error = str(build_missing_directory_error(path, last))
                     status = replace(status, state=TaskState.REJECTED, error=error)
                 else:
@@ -206,3 +207,16 @@ def test_records_of_removed_services_are_limited() -> None:
         hosts.settle()
     assert len(hosts.state.resources) == bind_directories.REMOVED_SERVICES_MAX
     assert bind_directories.DIRECTORIES.find(hosts.state, "s1") is None
+
+
+@pytest.mark.parametrize("restart", [RestartPolicy(max_attempts=1), RestartPolicy(condition=RestartCondition.NONE)])
+def test_task_waits_on_its_node_until_disk_is_back(restart: RestartPolicy) -> None:
+    hosts = Hosts(2)
+    (first,) = hosts.start(binding(restart=restart))
+    hosts.scale("web", 0)
+    hosts.settle()
+    hosts.directories = defaultdict(set, {"n2" if first == "n1" else "n1": {PATH}})
+    hosts.scale("web", 1)
+    assert hosts.locate() == []
+    hosts.directories[first].add(PATH)
+    assert hosts.locate() == [first]

@@ -42,6 +42,8 @@ _ERRORS = {
     ReasonCode.VOLUME_IN_USE: "waiting for exclusive access to volume {subject}: {detail}; to fix: {remedy}",
     ReasonCode.HOST_VOLUME_DENIED: "volume {subject} gives access to the host, and an operator has changed the service",
     ReasonCode.DIRECTORY_MISSING: "this node lacks the data that the service had in {detail} on node {subject}",
+    ReasonCode.DIRECTORY_LOST: "bind source {detail} is missing or was replaced: its disk may not be mounted",
+    ReasonCode.ADDRESS_CHANGED: "task: the node's address changed",
 }
 """The formats of ``TaskStatus.error``."""
 _WAITS = {
