@@ -99,7 +99,9 @@ def settings_page() -> str:
         RENDERED,
         "## Node settings",
         f"You can configure each setting with a `supervisor up` flag (`--state-dir`), an environment variable (`{ENVIRONMENT_PREFIX}STATE_DIR`), or a key (`state_dir`) in the TOML file that"
-        " `--settings-file` specifies. Flags override environment variables, which override the file.",
+        " `--settings-file` specifies. Flags override environment variables, which override the file."
+        " A node remembers its options, except secrets and one-time actions. To remove one, pass an empty value, or"
+        " delete it from its file.",
         table(("Flag", "Default", "Description"), [(f"`{_flag(r.name)}`", _code(r.default), r.text) for r in rows]),
         "## Advanced settings",
         "These settings tune individual node processes. They have environment variables and settings file keys, but no"

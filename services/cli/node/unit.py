@@ -63,7 +63,8 @@ def _build_request(settings: NodeSettings) -> dict[str, str]:
 def record_installed_node(*, is_upgrade: bool) -> None:
     """Record the node of the standard unit. An enabled unit has one, even if its directory isn't mounted right now."""
     state_dir = get_state_dir({})
-    if not run_and_get_error("systemctl", "is-enabled", UNIT) and (is_upgrade or has_node_identity(state_dir)):
+    is_used = any(not run_and_get_error("systemctl", check, UNIT) for check in ("is-enabled", "is-active"))
+    if is_used and (is_upgrade or has_node_identity(state_dir)):
         record_node(UNIT, state_dir)
 
 
