@@ -82,6 +82,7 @@ CI_PATHS = (
     "process/data_plane/test_mesh.py",
     "process/data_plane/test_task_sockets.py",
     "process/drivers/test_container_secret_variables.py",
+    "process/drivers/test_node_addresses.py",
     "process/drivers/test_process_exec_isolation.py",
     "process/drivers/test_sandbox.py",
     "process/drivers/test_sandbox_probe.py",

@@ -88,3 +88,39 @@ def test_service_moves_only_to_node_with_its_directory(hosts: EngineHosts, tmp_p
     elsewhere.rename(directory)
     wait_until(lambda: "1/1" in manager.swarmctl("service", "ls"), "the service runs", timeout_s=60)
     assert manager.swarmctl("exec", "db", "cat", "/d/rows") == "1"
+
+
+@pytest.mark.parametrize(
+    "program", [PROGRAM, ("--driver", "process", "--", "sleep", "1000")], ids=["docker", "process"]
+)
+def test_task_waits_for_unmounted_disk(hosts: EngineHosts, tmp_path: Path, program: tuple[str, ...]) -> None:
+    manager, disk, spare = hosts.nodes[0], tmp_path / "disk", tmp_path / "spare"
+    sources = {"inner": disk / "data", "top": disk}
+    for each in (disk, spare):
+        each.mkdir()
+    manager.swarmctl("node", "activate", "n2")
+    try:
+        subprocess.run(["mount", "-t", "tmpfs", "disk", spare], check=True)
+        subprocess.run(["mount", "--bind", spare, disk], check=True)
+        for name, source in sources.items():
+            mount = f"type=bind,src={source},dst=/d,bind-create-src"
+            manager.swarmctl(*CREATE, "--name", name, "--restart-max-attempts", "1", "--mount", mount, *program)
+            wait_until((disk / "data").exists, "the node creates the directory", timeout_s=60)
+        wait_until(lambda: manager.swarmctl("service", "ls").count("1/1") >= 2, "the services run", timeout_s=60)
+        for name, source in sources.items():
+            (source / "rows").write_text(name)
+            manager.swarmctl("service", "scale", f"{name}=0")
+        subprocess.run(["umount", disk], check=True)
+        for name in sources:
+            manager.swarmctl("service", "scale", "--detach", f"{name}=1")
+            wait_until(lambda name=name: "mount the disk" in manager.swarmctl("why", name), "`why` names the disk")
+        assert list(disk.iterdir()) == []
+
+        subprocess.run(["mount", "--bind", spare, disk], check=True)
+        for name in sources:
+            wait_until(lambda name=name: "1/1" in manager.swarmctl("service", "ls", "-f", f"name={name}"), "it runs")
+            assert manager.swarmctl("exec", name, "cat", "/d/rows") == name
+        manager.swarmctl("service", "rm", *sources)
+    finally:
+        for each in (disk, spare):
+            subprocess.run(["umount", "--lazy", each], check=False)
