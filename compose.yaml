@@ -60,7 +60,11 @@ services:
     depends_on:
       - manager1
     scale: 2
+    environment:
+      <<: *environment
+      SWARM_STATES: /var/lib/swarmbus-workers
     volumes:
+      - workers:/var/lib/swarmbus-workers
       - worker-tokens:/run/swarmbus-tokens:ro
 
 volumes:
@@ -69,3 +73,4 @@ volumes:
   manager1:
   manager2:
   manager3:
+  workers:

@@ -140,5 +140,11 @@ def test_compose_cluster_starts_survives_node_loss_and_scales(cluster: Cluster) 
     cluster.engine.cli("start", lost)
     wait_until(lambda: cluster.ready().get("manager2") == "manager", "the node has rejoined", JOIN_S)
 
+    nodes = sorted(cluster.swarmctl("node", "ls", "--quiet").split())
+    cluster.compose("rm", "--stop", "--force", "worker")
+    workers = {name for name, role in roles.items() if role == "worker"}
     cluster.compose(*growth)
-    wait_until(lambda: len(cluster.ready()) == 8, "eight nodes are ready", JOIN_S)
+    wait_until(lambda: len(cluster.ready().keys() - workers) == 8, "eight nodes are ready", JOIN_S)
+    grown = cluster.swarmctl("node", "ls", "--quiet").split()
+    assert len(grown) == 8, "recreated workers must not leave former nodes behind"
+    assert set(nodes) < set(grown)
