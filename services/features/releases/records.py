@@ -179,6 +179,8 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     notices: tuple[int, ...] = ()
     """The checksums of the lines that the next deployment doesn't repeat."""
     sharing: Sharing | None = None
+    drops_protections: bool = False
+    """Whether the user confirmed that ports may lose protections, such as ``basic-auth``."""
 
     @property
     def source_files(self) -> list[str]:

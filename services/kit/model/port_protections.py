@@ -141,7 +141,7 @@ def _list_covered_ports(spec: ServiceSpec) -> list[PortConfig]:
 
 
 def _pair_ports(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Pair]:
-    """Match each new port with the old ports that it replaces: by both numbers, by one, or else by what is left."""
+    """Match each new port with the old ports that it replaces: by both numbers, by one, or else the unmatched ones."""
     own = list_written_ports(old)
     if not any(map(format_protections, own)) or own == list_written_ports(new):
         return
@@ -196,7 +196,7 @@ def _copy_options(
 
 
 def _with_ports_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
-    """Return a spec with another one's ports. They lead to its own target, if both specs have only one."""
+    """Return a spec with another one's ports. They route to its own target, if both specs have only one."""
     ports, given = source.endpoint.ports, _select_labels(source, LABELS, DOMAINS_LABEL)
     own, theirs = ({port.target_port for port in each.endpoint.ports} for each in (spec, source))
     if len(own) == len(theirs) == 1:

@@ -295,3 +295,15 @@ def test_env_set_starts_no_release_when_first_deployment_failed_in_its_job(run: 
         assert await blog.outcomes() == [ReleaseState.FAILED]
 
     run(test)
+
+
+def test_release_removes_access_control_only_if_its_plan_confirms_that(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(site=publish("v1", **ALLOW)), check_path="none")
+        with pytest.raises(FailedPrecondition, match="would remove allow="):
+            await blog.deploy(render(site=publish("v1")), check_path="none")
+        await blog.deploy(render(site=publish("v1")), check_path="none", drop_settings=True)
+        (port,) = get_effective_ports((await blog.client.services.get("blog_site")).spec)
+        assert not port.ingress.allow
+
+    run(test)

@@ -41,7 +41,7 @@ async def fail_release(blog: Blog, content: str, crashed: str, **options: Any) -
 def test_rename_keeps_access_control_without_option(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render(old=publish("v1", **ALLOW)))
-        with pytest.raises(FailedPrecondition, match="moves from blog_old to blog_new"):
+        with pytest.raises(FailedPrecondition, match="of blog_old, which moves to blog_new"):
             await blog.deploy(render(new=publish("v2")), prune=True)
         assert blog.images() == {"old": "v1"}
         await blog.deploy(render(new=publish("v2")), prune=True, drop_settings=True)
@@ -54,7 +54,7 @@ def test_rollback_of_rename_keeps_access_control_without_option(run: Any) -> Non
     async def test(blog: Blog) -> None:
         await blog.deploy(render(old=publish("v1")))
         await blog.deploy(render(new=publish("v2", **ALLOW)), prune=True)
-        with pytest.raises(FailedPrecondition, match="moves from blog_new to blog_old"):
+        with pytest.raises(FailedPrecondition, match="of blog_new, which moves to blog_old"):
             await blog.roll_back(prune=True)
         await blog.roll_back(prune=True, drops_settings=True)
         assert blog.images() == {"old": "v1"}

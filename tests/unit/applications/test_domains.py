@@ -117,3 +117,17 @@ def test_port_of_other_protocol_is_not_switched_to_http(hosts: list[str]) -> Non
     for ports in ("2222:22", "3000:3000"), ("8443:443",), ("published=8443,target=8443,sni=own.test",):
         with pytest.raises(FailedPrecondition, match="known to serve HTTP"):
             list_switched(*ports)
+
+
+@pytest.mark.parametrize("own", ["0", "0,allow=10.0.0.0/8"])
+def test_access_controls_that_user_added_to_domain_survive_changes_of_domains(own: str) -> None:
+    spec = with_domains(build_spec("shop_web", own), ["a.test"])
+    https = parse_port("published=443,target=80,host=a.test,tls=auto,basic-auth=users,allow=10.1.0.0/16", "")
+    spec = replace(spec, endpoint=replace(spec.endpoint, ports=(spec.endpoint.ports[0], https)))
+    changed = get_effective_ports(with_domains(spec, ["a.test", "b.test"]))[-1].ingress
+    assert (format_access_options(changed), list_hostnames(changed)) == (
+        format_access_options(https.ingress),
+        ("a.test", "b.test"),
+    )
+    (port,) = get_effective_ports(with_domains(spec, []))
+    assert format_access_options(port.ingress).keys() == {"allow", "basic-auth"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
-from swarmbus.kit.model.port_protections import list_changed_protections
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 
 
@@ -19,6 +18,3 @@ def list_port_conflicts(holder: ServiceSpec | None, taker: ServiceSpec | None) -
         if held.published_port and (held.published_port, held.protocol) == (wanted.published_port, wanted.protocol)
     )
     return [pair for pair in pairs if find_port_sharing_conflict(*pair)]
-
-
-find_dropped_controls = list_changed_protections

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.ingress import ANY, LABELS, effective_port, get_routed_hostnames
+from swarmbus.kit.model.networking.port_coverage import cover_port
+from swarmbus.kit.model.networking.port_policies import list_access_controls
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
@@ -34,8 +36,8 @@ def with_domains(spec: ServiceSpec, domains: Sequence[str], *, maintenance: bool
 
     Raises FailedPrecondition if its ports can't have them.
     """
-    spec = without_domains(spec)
-    spec = _add_domains(spec, domains) if domains else spec
+    earlier, spec = find_https_port(spec), without_domains(spec)
+    spec = _add_domains(spec, domains, earlier) if domains else spec
     return _add_maintenance(spec) if maintenance else spec
 
 
@@ -53,7 +55,8 @@ def without_domains(spec: ServiceSpec) -> ServiceSpec:
         return spec
     if hosts := [each for each in _get_http(spec, port).hosts if each not in added]:
         return _with_hosts(spec, port, hosts)
-    return _with_ports(spec, (each for each in spec.endpoint.ports if each is not port))
+    # A user may have added access controls to this port, which also cover the others.
+    return _with_ports(spec, (cover_port(each, (port,)) for each in spec.endpoint.ports if each is not port))
 
 
 def without_maintenance(spec: ServiceSpec) -> ServiceSpec:
@@ -72,9 +75,13 @@ def is_in_maintenance(spec: ServiceSpec) -> bool:
     return any(_get_http(spec, port).maintenance for port in spec.endpoint.ports)
 
 
-def _add_domains(spec: ServiceSpec, domains: Sequence[str]) -> ServiceSpec:
+def _add_domains(spec: ServiceSpec, domains: Sequence[str], earlier: PortConfig | None) -> ServiceSpec:
     if (port := find_https_port(spec)) is None:
-        spec = _with_ports(_switch_to_http(spec), (*spec.endpoint.ports, _build_https_port(spec, domains)))
+        port = _build_https_port(spec, domains)
+        if earlier and earlier.ingress.http and list_access_controls(earlier.ingress):
+            http = replace(earlier.ingress.http, hosts=tuple(domains))
+            port = replace(port, ingress=replace(earlier.ingress, http=http))
+        spec = _with_ports(_switch_to_http(spec), (*spec.endpoint.ports, port))
         return _with_labels(spec, {DOMAINS_LABEL: " ".join(domains)})
     ingress = effective_port(port, spec.annotations.labels).ingress
     served = get_routed_hostnames(ingress)

@@ -14,7 +14,6 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.releases.build_records import BuildRecord
-from swarmbus.features.releases.core.port_changes import find_dropped_controls
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
 from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
@@ -357,6 +356,7 @@ class Deployment:
             idle_s=options.idle_s,
             watch_s=plan.watch_s if options.watch_s is None else options.watch_s,
             quiet=options.quiet,
+            drops_protections=options.drops_settings,
             follows=options.follows,
         )
 
@@ -504,7 +504,7 @@ async def _find_spec_before_stalled_update(context: Context, service: Service) -
     if previous is None or update is None or update.state not in {UpdateState.UPDATING, UpdateState.PAUSED}:
         return None
     # The cluster sets a failure action for its own updates, such as a rotation, whose previous spec may be older.
-    if update.on_failure is not None or any(find_dropped_controls(service.spec, previous)):
+    if update.on_failure is not None:
         return None
     if get_canary_status(service) is not None:  # The cluster keeps the stable version as the target.
         return None

@@ -122,7 +122,9 @@ class Rollout:
             case events.Apply():
                 if plan.variables is not None and request.step in plan.steps[:1]:
                     await store_changes(context.client, plan.stack, plan.variables)
-                service = await apply_service_step(context, request.step, request.current, drops_protections=True)
+                service = await apply_service_step(
+                    context, request.step, request.current, drops_protections=plan.drops_protections
+                )
                 if service is not None and request.skips_canary:
                     service = await skip_canary(context.client, service)
                 return events.Written(service)
