@@ -57,6 +57,7 @@ from swarmbus.kit.model.networking.network_drivers import choose_stack_network_d
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Network, Secret, Service, Task, get_stack_name
+from swarmbus.kit.model.port_protections import list_removed_protections
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
@@ -512,7 +513,11 @@ async def store_service(client: Client, stored: Service | None, spec: ServiceSpe
     # Storing the same spec resumes the update of members that a failure has paused.
     is_paused = stored.update_status is not None and stored.update_status.state is UpdateState.PAUSED
     if spec != stored.spec or is_paused:
-        await client.services.put(stored.id, stored.meta.version, spec)
+        # The loopback address follows the database's setting ``public``. Any other protection is a user's.
+        removed = {(each.option, each.value) for each in list_removed_protections(stored.spec, spec)}
+        await client.services.put(
+            stored.id, stored.meta.version, spec, drop_settings=removed == {("address", specs.LOOPBACK)}
+        )
     return spec != stored.spec
 
 
