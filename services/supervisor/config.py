@@ -46,7 +46,7 @@ class StoredOptions(Struct, frozen=True, kw_only=True):
 
 
 class Launch(Struct, frozen=True, kw_only=True):
-    """What ``settings_reader.load_startup_settings`` has determined about one start of a node."""
+    """The decisions of ``settings_reader.load_startup_settings`` about one start of a node."""
 
     to_store: StoredOptions | None = None
     """The options to remember, or None to leave the stored ones unchanged."""

@@ -99,7 +99,7 @@ def choose_identity_source(found: ExistingStateFiles, *, token_digest: str, has_
 
 
 class NodeHistory(Struct, frozen=True, kw_only=True):
-    """What shows whether a state directory without a node is new, or has lost its node."""
+    """The evidence of whether a state directory without a node is new, or has lost its node."""
 
     state_dir: str
     record: str = ""

@@ -3,7 +3,7 @@
 Invariants:
 
 - One-time actions and secrets are never remembered.
-- A configuration that a user edits is never overridden by what it used to contain. A start with a settings file uses
+- A configuration that a user edits is never overridden by its earlier contents. A start with a settings file uses
   no remembered option, a systemd unit inherits nothing from its earlier starts, and any other start reads the files
   again. So deleting a listener from a file closes it.
 """
@@ -51,7 +51,7 @@ class OptionPlan(Struct, frozen=True, kw_only=True):
     inherited: dict[str, str]
     """The options that apply in addition to the given ones."""
     to_store: StoredOptions
-    """What the node remembers. Its settings file applies to this start too."""
+    """The options to remember. Their settings file applies to this start too."""
     is_unchanged: bool
     """Whether the given options add nothing to the node's configuration, other than a request for one start."""
 
@@ -81,7 +81,7 @@ def _plan_unit_start(sources: OptionSources, stored: StoredOptions) -> OptionPla
 
 def _plan_manual_start(sources: OptionSources, stored: StoredOptions) -> OptionPlan:
     is_complete = sources.is_reset or bool(sources.settings_file)
-    # The stored copy of the host's file stands in for it only on a host without one, as after the disk has moved.
+    # The stored copy of the host's file applies only on a host without one, as after the disk has moved.
     host_file = _omit(stored.host_file if sources.host_file is None else sources.host_file, ONE_TIME)
     configured = {} if is_complete else {**stored.unit, **host_file}
     if not sources.has_joined_cluster:

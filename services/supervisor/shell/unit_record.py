@@ -1,8 +1,8 @@
 """Records, outside the state directory, that a systemd unit has a node. The record is a drop-in of that unit.
 
 An unmounted state directory looks like a new one, so only a file elsewhere can show that a node is missing
-(``core/identity.py``). The drop-in also makes systemd mount the directory first, and tells ``supervisor up`` which unit
-runs the node.
+(``core/identity.py``). The drop-in also makes systemd mount the directory first, and lets ``supervisor up`` find the unit
+that runs the node.
 """
 
 from __future__ import annotations
