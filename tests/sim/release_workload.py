@@ -33,6 +33,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, FailureAction, Role, UpdateState
+from swarmbus.kit.model.status.legacy_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, with_stable_spec
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from tests.sim.checkers import all_checkers
@@ -253,7 +254,7 @@ class ReleaseWorkload:
             await client.services.abort(name)
         elif is_bad(service.spec.task):
             await deploy_version(rng, client, name, adapt=self._set_port_options)
-        elif status is not None and status.state is UpdateState.UPDATING:
+        elif status is not None and (status.state is UpdateState.UPDATING or is_paused_without_evidence(status)):
             await self._promote(rng, client, name)
         else:
             await self._resume(rng, client, name)

@@ -100,7 +100,7 @@ class StackReleaser:
             )
         plan = ReleasePlan(stack=self._stack, steps=tuple(rng.sample(steps, len(steps))))
         with self.as_new_user():
-            await client.releases.start(deployment._with_options(plan, ""))
+            await client.releases.start(deployment._with_options(plan))
 
     async def roll_back(self, rng: random.Random, client: Client) -> None:
         """Restore the previous release or a random one, and interrupt the command after a moment."""

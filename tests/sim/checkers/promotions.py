@@ -7,7 +7,7 @@ from swarmbus.kit.messages.secrets_configs import ROTATE_CONFIG, ROTATE_SECRET
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.workloads.canary import can_abort_update, get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
@@ -58,7 +58,12 @@ class Promotions(Checker):
             is_allowed = version in self.requested or self._is_released(new, new.spec)
         else:
             is_allowed = not step.is_manual and (after is not None or before.step + 1 == len(old.spec.update.canary))
-        if not is_allowed or _get_state(old) in _PAUSED:
+        is_judged_by_user = (
+            commit.transaction.cause == UPDATE_SERVICE.name
+            and old.update_status is not None
+            and is_paused_without_evidence(old.update_status)
+        )
+        if not is_allowed or (_get_state(old) in _PAUSED and not is_judged_by_user):
             raise Broken(ONLY_PROMOTION, f"{new.name} went from {old.update_status} to {new.update_status}")
         if after is None:
             self._released.add(version)
