@@ -252,7 +252,7 @@ def test_secret_and_config_that_become_admin_only_get_data_from_file(tmp_path: P
                 await deploy_blog(client, services={"web": web}, secrets=payloads, configs=payloads)
                 container = (await client.services.get("blog_web")).spec.task.container
                 assert (await client.secrets.get(container.secrets[0].secret_id)).number == version
-                assert (await client.configs.get(container.configs[0].config_id)).number == version
+                assert (await client.configs.get(container.configs[0].config_id)).spec.data == OWN.encode()
 
     run_async(scenario())
 
