@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -154,6 +155,24 @@ def test_stack_login_serves_only_its_stack(cluster: Cluster, registry: Registry,
     assert not registry.received
     cluster.manager.swarmctl("stack", "rm", "shop")
     assert "shop" in cluster.manager.swarmctl("registry", "ls")
+
+
+def test_only_admin_reaches_registry_whose_name_resolves_to_loopback(
+    cluster: Cluster, registry: Registry, tmp_path: Path
+) -> None:
+    aliases = re.findall(r"(?m)^127\.0\.0\.1\s+(?!localhost\s)([a-z][\w.-]*)", Path("/etc/hosts").read_text())
+    if not aliases:
+        pytest.skip("/etc/hosts has no other name for 127.0.0.1")
+    image = registry.push_server("shop/web:1", "alias").replace("127.0.0.1", aliases[0])
+    credential = str(tmp_path / "credential")
+    cluster.manager.swarmctl("user", "create", "ci", "--role", "operator", "--output", credential)
+    command = [*SWARMCTL, "-s", credential, "service", "create", "-d", "--name", "theirs", image]
+    created = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=True)
+    assert "resolves to a loopback" in created.stderr
+    cluster.wait_for_failed_pull("theirs")
+    assert not registry.rejected
+    cluster.create_on_worker("own", image)
+    wait_until(lambda: registry.rejected, "the admin's request arrives")
 
 
 def test_each_login_is_tried_after_rejected_one(cluster: Cluster, registry: Registry) -> None:
