@@ -194,8 +194,9 @@ def test_deploy_suggests_fix_when_procfile_program_is_not_found(node: SwarmNode,
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "Docker is installed")
 def test_dockerfile_is_built_and_run(tmp_path: Path) -> None:
-    dockerfile = f"FROM {IMAGE}\nCOPY index.html /data/\nEXPOSE 3000\nCMD exec busybox httpd -f -p $PORT -h /data\n"
-    directory = write_files(tmp_path / "shop", {"Dockerfile": dockerfile, "index.html": "hello"})
+    dockerfile = f"FROM {IMAGE}\nCOPY . /data/\nEXPOSE 3000\nCMD exec busybox httpd -f -p $PORT -h /data\n"
+    dockerfile += "RUN test ! -e /data/.env\n"
+    directory = write_files(tmp_path / "shop", {"Dockerfile": dockerfile, "index.html": "hello", ".env": "KEY=secret"})
     with docker_engine() as engine, Swarm(tmp_path) as swarm:
         node = swarm.start("n1", "--engine-addr", f"unix://{engine.socket}")
         env = {"DOCKER_HOST": f"unix://{engine.socket}", "DOCKER_BUILDKIT": "0"}
@@ -203,7 +204,9 @@ def test_dockerfile_is_built_and_run(tmp_path: Path) -> None:
         assert "running its image with PORT=3000" in output
         assert fetch_start_page(node, output) == "hello"
         assert "shop: 1 service from Dockerfile" in output
+        assert "nothing to do" in deploy(node, directory, "--dry-run", **env)
         write_files(directory, {"index.html": "goodbye"})
+        assert "would rebuild shop_web" in deploy(node, directory, "--dry-run", **env)
         assert "nothing has changed" not in deploy(node, directory, **env)
         assert fetch_start_page(node, output) == "goodbye"
         assert "rolling back to release 1" in deploy(node, directory, "--rollback", **env)
