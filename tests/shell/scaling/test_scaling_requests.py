@@ -22,7 +22,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas, with_fixed_replicas
 from swarmbus.operations.scaling import find_canary_task_ids, parse_service_size, scale_service
 from tests.support.running import run_async
@@ -161,11 +161,19 @@ async def test_backup_taken_during_canary_restores_stable_version(swarm: MemoryS
 
 
 @with_client
-async def test_canary_is_rejected_when_scaled_up_service_has_pinned_volume(swarm: MemorySwarm, client: Client) -> None:
+async def test_canary_needs_replicas_that_share_pinned_volume(swarm: MemorySwarm, client: Client) -> None:
     spec = build_spec()
     container = replace(spec.task.container, mounts=(Mount(type=MountType.VOLUME, source="data", target="/data"),))
     await client.services.create(replace(spec, task=replace(spec.task, container=container)))
     swarm.advance_time(10)
-    await client.services.scale(NAME, 3)
     with pytest.raises(InvalidArgument, match="volume data allows only one"):
         await client.services.update(NAME, lambda old: replace(old, update=MANUAL))
+    await client.services.scale(NAME, 3)
+    await client.services.update(NAME, lambda old: replace(old, update=MANUAL))
+    swarm.advance_time(10)
+    newer = replace(spec.task, container=replace(container, image="v2"))
+    await client.services.update(NAME, lambda old: replace(old, task=newer))
+    swarm.advance_time(30)
+    tasks = swarm.state.tasks_of_service(swarm.service(NAME).id).values()
+    running = [task for task in tasks if task.status.state is TaskState.RUNNING]
+    assert set(swarm.images(running)) == {"v1", "v2"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from swarmbus.dispatcher.core.control.backup import plan_backup_restore
 from swarmbus.dispatcher.core.control.nodes import remove_node
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.kit.messages.control import RemoveNodeRequest
@@ -73,6 +74,17 @@ def test_service_that_is_newer_than_backup_waits_for_every_host(other_host):
         remove(fresh, "n2")
     assert [task.node_id for task in fresh.running("db")] == [host]
     assert not fresh.state.resources, "the record must not outlast the former nodes"
+
+
+def test_recovery_from_kit_waits_for_no_host():
+    old, _ = a_database()
+    fresh = NewCluster()
+    for part in back_up(old):
+        result, _ = plan_backup_restore(fresh.state, part.objects, at=part.at, has_local_volumes=True, is_recovery=True)
+        assert not result.ops or fresh.write(*result.ops).conflict is None
+    fresh.create_service(with_volume("web", source="new"))
+    fresh.advance_time(30)
+    assert (fresh.nodes_of(), fresh.nodes_of("web")) == (set(), {"manager"})
 
 
 def test_forced_pin_starts_new_service_before_hosts_rejoin():
