@@ -20,6 +20,7 @@ REAL_PROCESS_DIRECTORIES = ("process", "chaos", "conformance", "container")
 GATE_FILES = (
     # Data loss
     "process/cluster/test_backup.py",
+    "process/cluster/test_former_managers.py",
     "process/databases/test_archive.py",
     "process/databases/test_postgres_server.py",
     "process/volumes/test_foreign_writers.py",

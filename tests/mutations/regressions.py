@@ -23,9 +23,9 @@ REGRESSIONS = (
         "unit/raft/test_power_failure.py::test_unsynced_entry_recovered_after_process_kill_survives_later_power_failure",
     ),
     _regression(
-        "services/raft/shell/app.py",
-        "a demoted leader doesn't learn the managers that its own log lists",
-        '            self._tasks.spawn("report managers", self._report_managers_from_log())\n',
+        "services/raft/shell/removal.py",
+        "a demoted leader doesn't learn the managers that removed it",
+        "        await self._report_managers(() if removal is Removal.SUPERSEDED else self._node.facts.managers)\n",
         "",
         "shell/raft/test_raft_members.py::test_removed_member_learns_of_removal_without_disrupting_cluster",
     ),

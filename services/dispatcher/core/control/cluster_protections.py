@@ -34,7 +34,7 @@ def requests_rotation(cluster: Cluster, wanted: CaConfig) -> bool:
 
 
 def resolve_ca_config(cluster: Cluster, request: UpdateClusterRequest) -> CaConfig:
-    """Return the CA settings to store. Raises FailedPrecondition if they drop an external CA without being asked to."""
+    """Return the CA settings to store. Raises FailedPrecondition if they drop an external CA implicitly."""
     stored, root, wanted = cluster.spec.ca, cluster.root_ca, request.spec.ca
     signers = tuple(_keep_auth_key(signer, stored.external_cas) for signer in wanted.external_cas)
     has_new_key = False
