@@ -133,7 +133,17 @@ SAMPLES = (
     "start-first", "pack", "dnsrr", "global", "oci", "allow", "@daily", "Europe/Berlin", "sandbox", "network=none",
     "SIGINT",
 )  # fmt: skip  # several items per line
-NOT_IN_SPEC = {"--socket", "--no-resolve", "--detach", "--quiet", "--timeout", "--stable", "--json", "--rollback"}
+NOT_IN_SPEC = {
+    "--socket",
+    "--no-resolve",
+    "--detach",
+    "--quiet",
+    "--timeout",
+    "--stable",
+    "--json",
+    "--rollback",
+    "--drop-settings",
+}
 NOT_IN_SPEC |= {"--resolve-image", "--no-resolve-image", "--with-registry-auth", "--env-file", "--no-trunc"}
 NATIVE = "--driver=process"
 AUTOSCALED = ("--replicas=1..1",)
