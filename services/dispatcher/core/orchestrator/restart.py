@@ -61,6 +61,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_staged,
     is_task_active,
     may_have_started,
+    may_restart,
     needs_no_stop,
     next_restart_attempt,
     restart_delay,
@@ -294,6 +295,7 @@ def _can_start_replacement_first(view: PlannerView, service: Service, task: Task
         and task.desired_state is task.status.state is TaskState.RUNNING
         and not is_node_lost(view, task.node_id)
         and not any(is_tied_to_volume(view, service, task.slot, each) for each in (service.spec, template) if each)
+        and may_restart(view, task, (), now)
     )
 
 
