@@ -13,10 +13,12 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import CanaryStep, Placement, ReplicatedJob, SpreadPreference, UpdateConfig
-from swarmbus.kit.model.states import TaskState, UpdateOrder
+from swarmbus.kit.model.states import FailureAction, TaskState, UpdateOrder
 from swarmbus.kit.state.transaction import build_update_op
-from tests.support.simulated.convergence import MemorySwarm
+from tests.support.simulated.autoscaled_swarm import an_autoscaled_spec
+from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import pin
+from tests.unit.dispatcher.test_sleeping_services import set_replicas
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, pinned_volume, spread, with_volume
 from tests.unit.volume_backups.test_volume_restores import complete, other_nodes, start_restore
 
@@ -49,10 +51,23 @@ def upgraded_cluster(*, replicas=3, **fields):
     swarm.set_orchestration(keep_volumes=False)
     swarm.create_service(with_volume(replicas=replicas, **fields))
     swarm.advance_time(5)
+    upgrade(swarm)
+    return swarm
+
+
+def upgrade(swarm):
     swarm.set_orchestration(keep_volumes=True)
     swarm.become_leader()
     swarm.advance_time(30)
-    return swarm
+
+
+def fail_update(swarm, name="db"):
+    """Deploy a version whose task creates a copy on another node and exits, while the old task keeps running."""
+    before, known = swarm.running(name), copies(swarm)
+    swarm.behavior = lambda task: TaskState.FAILED if swarm.images([task]) == ["bad"] else None
+    swarm.set_image(name, "bad", replace(START_FIRST, failure_action=FailureAction.ROLLBACK))
+    swarm.advance_time(60)
+    assert (swarm.running(name), copies(swarm) > known) == (before, True)
 
 
 @pytest.mark.parametrize("source", ["data", "data-{{.Task.Slot}}"])
@@ -146,6 +161,52 @@ def test_existing_copies_stay_in_use_until_user_pins_one(has_pin):
     swarm.advance_time(200)
     assert slot_nodes(swarm) == dict.fromkeys(before, before[1])
     assert (len(copies(swarm)), find_volume_problems(swarm.state)) == (3, ())
+
+
+@pytest.mark.parametrize("event", ["update", "crash", "wake"])
+def test_service_does_not_follow_failed_update_to_its_empty_copy(event):
+    swarm = MemorySwarm(2)
+    swarm.set_orchestration(keep_volumes=False)
+    swarm.create_service(an_autoscaled_spec(0, 1, task=with_volume().task))
+    swarm.advance_time(30)
+    [task] = swarm.running()
+    fail_update(swarm, "web")
+    if event == "wake":
+        set_replicas(swarm, 0)
+    upgrade(swarm)
+    if event == "update":
+        swarm.set_image("web", "v2")
+    elif event == "crash":
+        swarm.end_task(task, TaskState.FAILED)
+    else:
+        set_replicas(swarm, 1)
+    swarm.advance_time(30)
+    assert [(each.node_id, each.id == task.id) for each in swarm.running()] == [(task.node_id, False)]
+
+
+def test_remedy_for_several_copies_pins_copy_in_use():
+    swarm = MemorySwarm(2)
+    swarm.set_orchestration(keep_volumes=False)
+    swarm.create_service(with_volume(update=START_FIRST))
+    swarm.advance_time(5)
+    swarm.set_image("db", "v2")
+    swarm.advance_time(60)
+    upgrade(swarm)
+    assert (slot_nodes(swarm), copies(swarm)) == ({1: "n2"}, {"n1", "n2"})
+    [problem] = find_volume_problems(swarm.state)
+    assert "`swarmctl volume pin data n2`" in problem.remedy
+
+
+def test_replicas_that_get_mount_ignore_old_copies_on_their_nodes():
+    swarm, node = a_database()
+    swarm.create_service(with_volume("cache", keep="no", replicas=3))
+    swarm.create_service(a_service_spec("web", replicas=3))
+    swarm.advance_time(30)
+    swarm.remove_service("cache")
+    assert len(copies(swarm)) > 1
+    swarm.update_service("web", with_volume("web", replicas=3))
+    swarm.advance_time(200)
+    assert [task.node_id for task in swarm.running("web")] == [node] * 3
 
 
 def test_only_copy_is_pinned_after_upgrade_without_restart():

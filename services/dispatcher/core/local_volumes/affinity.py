@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks.lifecycle import (
+    CANARY_ENDED_REASON,
     get_job_iteration,
     is_global,
     is_stopped_for_sleep,
@@ -185,14 +186,34 @@ def find_separate_copy(view: StoreView, service: Service, pinned: LocalVolume, s
     """
     if pinned.slot in {0, slot} or max_concurrent_tasks(service.spec) <= 1:
         return None
-    placed = [
-        task for task in view.tasks_of_service(service.id).values() if task.slot == slot and may_have_started(task)
-    ]
-    last = max(placed, key=lambda task: task.meta.created_at, default=None)
-    if last is None or last.node_id is None or last.node_id == pinned.node_id:
+    key, tasks = get_volume_key(pinned.held), view.tasks_of_service(service.id).values()
+    node_id = find_last_used_node(view, (task for task in tasks if task.slot == slot and may_have_started(task)), key)
+    if node_id is None or node_id == pinned.node_id:
         return None
-    copy = view.local_volumes.get(build_local_volume_id(last.node_id, get_volume_key(pinned.held)))
+    copy = view.local_volumes.get(build_local_volume_id(node_id, key))
     return copy if copy is not None and copy.moved_to is None else None
+
+
+def find_last_used_node(view: StoreView, tasks: Iterable[Task], key: VolumeKey) -> NodeId | None:
+    """Return the node whose copy of a volume one slot's tasks last served from, or else were last assigned to.
+
+    The newest task doesn't decide. A failed start-first update or an aborted canary can have created an empty copy on
+    another node, while an older task kept serving the data.
+    """
+    newest_first = sorted(tasks, key=lambda task: task.meta.created_at)[::-1]
+    for task in sorted(newest_first, key=lambda task: not _has_served(task)):
+        template = view.spec(task.service_id, task.spec_version)
+        if task.node_id is None or template is None:
+            continue
+        if any(mounted.key == key for mounted in list_slot_volume_mounts(template, task.service_id, task.slot)):
+            return task.node_id
+    return None
+
+
+def _has_served(task: Task) -> bool:
+    """Return whether a task has been running, other than as a canary that was stopped."""
+    has_run = task.status.state is TaskState.RUNNING or task.status.ran_s > 0
+    return has_run and task.reason != CANARY_ENDED_REASON
 
 
 def has_sharing_replicas(view: StoreView, key: VolumeKey) -> bool:

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.local_volumes.affinity import find_last_used_node
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
-from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_key
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -29,7 +31,23 @@ def describe_duplicates(view: StoreView, user: str, copies: Sequence[LocalVolume
 
 
 def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) -> Remedy:
-    return swarmctl("volume pin", copies[0].name, format_node_reference(view, copies[0].node_id))
+    """Return the command that pins the first copy that a replica uses, or else the first copy.
+
+    The most recently written copy can be the empty one of a failed update.
+    """
+    used = _list_used_nodes(view, get_volume_key(copies[0].held)) if len(copies) > 1 else set()
+    chosen = next((copy for copy in copies if copy.node_id in used), copies[0])
+    return swarmctl("volume pin", chosen.name, format_node_reference(view, chosen.node_id))
+
+
+def _list_used_nodes(view: StoreView, key: VolumeKey) -> set[NodeId]:
+    slots: dict[tuple[str, int], list[Task]] = {}
+    for service in view.services.values():
+        if can_mount_volume(service.spec.task, key):
+            for task in view.tasks_of_service(service.id).values():
+                if task.slot:
+                    slots.setdefault((service.id, task.slot), []).append(task)
+    return {node_id for tasks in slots.values() if (node_id := find_last_used_node(view, tasks, key))}
 
 
 def stale_copy_remedy(view: StoreView, old: LocalVolume) -> Remedy:

@@ -29,6 +29,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     describe_restore_wait,
     describe_stale_copy,
     describe_volume_wait_reason,
+    find_last_used_node,
     find_restore_job,
     find_slot_pinned_volumes,
     find_stale_volume_copy,
@@ -342,9 +343,10 @@ class VolumePinningLoop:
     def _find_copy_in_use(self, view: PlannerView, task: Task, key: VolumeKey) -> NodeId | None:
         """Return the node whose copy a task's predecessor used, or else the only node where tasks use the volume."""
         earlier = (each for each in view.get_slot_tasks(task.service_id, task.slot) if each.id != task.id)
-        nodes = [each.node_id for each in earlier if each.node_id and self._find_task_mount(view, each, key)][-1:]
+        last = find_last_used_node(view, earlier, key)
         users = (view.tasks.get(each) for each in self._users.get(key, ()))
-        nodes = nodes or list({each.node_id for each in users if each and each.node_id and _may_be_writing(each)})
+        writing = {each.node_id for each in users if each and each.node_id and _may_be_writing(each)}
+        nodes = list(writing) if last is None else [last]
         return nodes[0] if len(nodes) == 1 and nodes[0] in self._nodes.get(key, ()) else None
 
     def find_restore_job(self, view: PlannerView, key: VolumeKey) -> Service | None:
