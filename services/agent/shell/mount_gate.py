@@ -128,7 +128,7 @@ class MountGate:
                 continue
             for path in self._list_sources(entry).values():
                 record = self._sources.get(path) or SourceRecord()
-                if record == SourceRecord():
+                if record.accepted is None and not record.is_used:
                     self._sources.put(path, SourceRecord(used_at=entry.task.meta.created_at))
                 if record.accepted is None:
                     added[path] = added.get(path, False) or entry.was_running
@@ -168,8 +168,9 @@ class MountGate:
     def _find_record(self, assigned: AssignedTask, source: str, path: str) -> SourceRecord:
         """Return a path's record. The leader's counts if the node has none, or if the data is on another node."""
         record, used_at = self._sources.get(path), assigned.used_directories.get(source)
-        if record is None or (record == SourceRecord() and source in assigned.required_directories):
-            return SourceRecord(used_at=used_at)
+        is_first_use = record == SourceRecord() and source not in assigned.required_directories
+        if record is None or not (record.accepted or record.is_used or is_first_use):
+            return SourceRecord(used_at=used_at, rejected=None if record is None else record.rejected)
         if record.used_at is not None and used_at is not None:
             return msgspec.structs.replace(record, used_at=min(record.used_at, used_at))
         return record
@@ -188,8 +189,8 @@ class MountGate:
             is_substitute = is_created and record.accepted is not None and record.accepted.identity != found.identity
             record = check_source(record, MISSING if is_substitute and record.is_used else found)
             # Don't store the leader's record of one service, which would then apply to every service on this node.
-            if record.rejected is None or (self._sources.get(path) or SourceRecord()).is_used:
-                self._sources.put(path, record)
+            is_own = record.rejected is None or (self._sources.get(path) or SourceRecord()).is_used
+            self._sources.put(path, record if is_own else SourceRecord(rejected=record.rejected))
             if record.rejected is not None:
                 errors.append(build_missing_directory_error(path, assigned.required_directories.get(source, "")))
         await self._sources.save()
