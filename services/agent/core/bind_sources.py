@@ -8,7 +8,6 @@ Invariant: a record is keyed by its path, and outlasts tasks and services.
 
 from __future__ import annotations
 
-from pathlib import PurePosixPath
 from typing import Final
 
 from msgspec.structs import replace
@@ -69,5 +68,7 @@ def _is_usable(record: SourceRecord, found: SourceState) -> bool:
         return True
     if accepted is None:
         return found.entries > 0 or found.modified_at >= (record.used_at or 0.0)
-    is_unmounted = PurePosixPath(found.mount_point) in PurePosixPath(accepted.mount_point).parents
+    is_unmounted = found.mount_point != accepted.mount_point and accepted.mount_point.startswith(
+        found.mount_point.rstrip("/") + "/"
+    )
     return found.entries > 0 and not is_unmounted
