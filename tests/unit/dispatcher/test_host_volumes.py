@@ -16,6 +16,7 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import (
     OPERATOR_VOLUMES,
     list_isolated_volumes,
 )
+from swarmbus.features.databases.records import MEMBER_LABEL
 from swarmbus.features.releases.records import (
     Release,
     ReleasePlan,
@@ -272,3 +273,14 @@ def test_operator_reaches_unused_volume_unless_admin_only_service_left_it(user, 
     state = leave_unused_volume(is_admin_only=True)
     with pytest.raises(PermissionDenied, match="volume site_files has data that only admins can use"):
         PermissionCheck(user, state).check_change(*build_change(action, state))
+
+
+def test_operator_cannot_claim_leftover_archive_through_its_series() -> None:
+    """The archive would count as used by that service, so the operator could then mount or remove it."""
+    spec = mounting("site_db_archive-0a0a0a0a")
+    labels = {**spec.annotations.labels, MEMBER_LABEL: "site_web"}
+    service = Service(id="s1", spec=replace(spec, annotations=replace(spec.annotations, labels=labels)))
+    PermissionCheck(OPERATOR, build_state()).check_change(None, service)
+    state = build_state(replace(COPY, held=replace(COPY.held, name="site_db_archive")))
+    with pytest.raises(PermissionDenied, match="volume site_db_archive has data that only admins can use"):
+        PermissionCheck(OPERATOR, state).check_change(None, service)

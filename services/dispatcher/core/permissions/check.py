@@ -59,7 +59,7 @@ from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name, ha
 from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
-from swarmbus.kit.model.security.claims import Claims
+from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.security.host_volumes import reports_host_volumes
 from swarmbus.kit.model.security.stack_ownership import Owned
@@ -68,7 +68,6 @@ from swarmbus.kit.model.security.system_secrets import find_label_purpose
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
-from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_engine, get_volume_key
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.app_variables import UNCHANGED_RECORD_LABEL, is_app_process, parse_record_revision
@@ -371,8 +370,9 @@ class PermissionCheck:
         yield from self._judge_references(claims, granted)
         yield from self._judge_volumes(claims)
         yield from self._judge_unreported_volumes(claims, granted)
-        if names := {mount.source for mount in claims.volumes if mount.type is MountType.VOLUME}:
-            yield from self._judge_leftovers(lambda key: key.name in names)
+        if claims.volumes:
+            mounted = MountedVolumes([claims])
+            yield from self._judge_leftovers(lambda key: mounted.may_include(key.name))
         for name, hosts in claims.certificate_orders.items():
             if granted.certificate_orders.get(name) != hosts and (reason := protection.get_reason("secret", name)):
                 yield f"secret {name} {reason}"
