@@ -382,7 +382,7 @@ class Node:
             record=unit_record.find_node_record(settings.state_dir),
             has_left=self._layout.left_marker.exists(),
             is_unattended=self._systemd.is_present and not settings.launch.is_requested,
-            can_record=unit_record.can_record_own_unit(),
+            can_record=unit_record.can_record_own_unit() or not unit_record.is_started_by_unit(),
         )
         if reason := new_node_error(
             history, has_token=bool(settings.join_token), has_join_addr=bool(settings.join_addr)

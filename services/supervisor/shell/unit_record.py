@@ -21,6 +21,7 @@ UNITS_DIR = Path("/etc/systemd/system")
 SUPERVISOR_PID = os.getpid()
 """Read at import, so that the fork that reads the settings examines the supervisor and not itself."""
 CGROUP_FILE = Path(f"/proc/{SUPERVISOR_PID}/cgroup")
+PARENT_NAME = read_text_or_empty(Path(f"/proc/{os.getppid()}/comm")).strip()
 REQUESTS_DIR = Path("/run")
 RECORD_NAME = "swarmbus-node.conf"
 RELOAD_TIMEOUT_S = 20.0
@@ -32,12 +33,16 @@ RequiresMountsFor="{}"
 
 
 def is_started_by_unit() -> bool:
-    return bool(os.environ.get(VARIABLE)) or os.environ.get("SYSTEMD_EXEC_PID") == str(SUPERVISOR_PID)
+    """Return whether this is a unit's main process. Any program that a unit starts can inherit its variables."""
+    if main_pid := os.environ.get("SYSTEMD_EXEC_PID"):
+        return main_pid == str(SUPERVISOR_PID)
+    return bool(os.environ.get(VARIABLE)) and PARENT_NAME == "systemd"  # Before version 248, systemd sets no PID.
 
 
 def find_own_unit() -> str:
-    """Return the system unit that this process runs in, or an empty string. A user's units don't count."""
-    units = re.findall(r"/([^/\n]+\.service)(?=[/\n])", read_text_or_empty(CGROUP_FILE))
+    """Return the system unit whose main process this is, or an empty string. A user's units don't count."""
+    groups = read_text_or_empty(CGROUP_FILE) if is_started_by_unit() else ""
+    units = re.findall(r"/([^/\n]+\.service)(?=[/\n])", groups)
     return units[-1] if units and not any(unit.startswith("user@") for unit in units) else ""
 
 
@@ -95,7 +100,7 @@ def read_start_request() -> dict[str, str] | None:
 
     The request of a killed command is ignored, so that it can't force a new cluster at a later restart.
     """
-    unit = find_own_unit() if is_started_by_unit() else ""
+    unit = find_own_unit()
     text = read_text_or_empty(_get_request_path(unit)) if unit else ""
     request = json.loads(text) if text else None
     return dict(request["options"]) if request and os.path.exists(f"/proc/{request['pid']}") else None
