@@ -383,11 +383,10 @@ def start_node(request: dict[str, Any]) -> dict[str, Any]:
     by, stage = "", get_node_status(program, state).get("state")
     is_saved = get_settings_file().exists() and get_state_dir({}).resolve() == state.resolve()
     has_lost_options = not stage and has_node_identity(state) and not is_saved
-    if has_lost_options and (state / OPTIONS_FILE).exists():
+    remembered = read_remembered_options(state) if has_lost_options else None
+    if remembered is not None:
         has_lost_options = False
-        stored = json.loads((state / OPTIONS_FILE).read_text())
-        for name, text in {**stored["host_file"], **stored["options"]}.items():
-            settings.setdefault(PREFIX + name.upper(), text)
+        settings = {**remembered, **settings}
     if stage != "ready":
         by = "systemd" if has_systemd() else "itself"
         launch = start_with_systemd if by == "systemd" else start_detached
@@ -403,6 +402,18 @@ def start_node(request: dict[str, Any]) -> dict[str, Any]:
         "state_dir": str(state),
         "control": "" if is_root() else str(state / "control.sock"),
     }
+
+
+def read_remembered_options(state: Path) -> dict[str, str] | None:
+    """Return a node's stored options as variables, or None if it has none that only this user or root can change."""
+    file = state / OPTIONS_FILE
+    if not file.exists():
+        return None
+    if any(each.st_uid not in (0, os.geteuid()) or each.st_mode & 0o022 for each in (state.stat(), file.lstat())):
+        return None
+    stored = json.loads(file.read_text())
+    variables = {PREFIX + name.upper(): text for name, text in {**stored["host_file"], **stored["options"]}.items()}
+    return {name: text for name, text in variables.items() if is_lasting_option(name)}
 
 
 def is_other_node_configured(state: Path) -> bool:

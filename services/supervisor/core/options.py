@@ -19,9 +19,17 @@ from swarmbus.supervisor.config import StoredOptions
 
 ONE_TIME = frozenset(
     {
-        *("state_dir", "reset_options", "force_new_cluster"),
-        *("join_token", "join_token_file", "unlock_key", "unlock_key_file"),
-        *("availability", "autolock", "default_addr_pool", "external_ca"),
+        "state_dir",
+        "reset_options",
+        "force_new_cluster",
+        "join_token",
+        "join_token_file",
+        "unlock_key",
+        "unlock_key_file",
+        "availability",
+        "autolock",
+        "default_addr_pool",
+        "external_ca",
     }
 )
 """The options that apply only to the start that they are given for."""

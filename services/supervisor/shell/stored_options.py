@@ -9,6 +9,7 @@ import msgspec
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
 from swarmbus.supervisor.config import StoredOptions
 
@@ -16,9 +17,14 @@ OPTIONS_FILE = "options.json"
 
 
 def load_options(state_dir: Path) -> StoredOptions:
-    """Return the stored options, or none if there is no file. Raises InvalidArgument if it is corrupt."""
+    """Return the stored options, or none if there is no file. Raises InvalidArgument if it is corrupt or unsafe.
+
+    The options name files that the node writes before it checks its state directory, such as its log.
+    """
     path = state_dir / OPTIONS_FILE
     try:
+        if path.exists() and (why := find_ownership_problem(path, below=state_dir)):
+            raise InvalidArgument.at(str(path), f"is not safe from changes by other users: {why}")
         return msgspec.convert(json.loads(path.read_bytes()), StoredOptions)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # The node reports an unusable state directory.
         return StoredOptions()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.operations.provision import remote_install
 from swarmbus.supervisor.config import NodeSettings, StoredOptions
 from swarmbus.supervisor.core.options import OptionSources, plan_options
 from swarmbus.supervisor.settings_reader import load_node_settings, load_startup_settings
@@ -88,3 +91,18 @@ def test_relative_paths_become_absolute(state: Path) -> None:
     assert settings.listen_http == (f"unix://{state}/api.sock",)
     assert settings.engine_addr == f"unix://{state}/engine.sock"
     assert settings.inside == {"dns_drivers_dir": f"{state}/dns"}
+
+
+def test_options_that_another_user_can_write_are_rejected(state: Path) -> None:
+    start(state, log_file="node.log")
+    state.chmod(0o777)
+    with pytest.raises(InvalidArgument, match="other users can write"):
+        start(state)
+
+
+def test_repair_copies_only_trusted_options_to_host_file(state: Path) -> None:
+    options = {"hostname": "n1", "a=1\nld_preload": "/tmp/a.so", "force_new_cluster": "true"}
+    (state / "options.json").write_text(json.dumps({"host_file": {}, "options": options}))
+    assert remote_install.read_remembered_options(state) == {"SWARMBUS_HOSTNAME": "n1"}
+    state.chmod(0o777)
+    assert remote_install.read_remembered_options(state) is None
