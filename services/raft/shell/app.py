@@ -145,6 +145,9 @@ class RaftApp:
             # could be mistaken for the log that was lost.
             incarnation.store(self._disk)
             recovered.reset_log_to_snapshot()
+        if fresh and force:
+            # A supervisor keeps the option after a demotion. This process's next start must not apply it to the new log.
+            self._disk.write_atomic(self._directory / recovery.FORCED, b"")
         if fresh and not others:
             recovery.bootstrap_cluster(recovered.log, record)
         elif not fresh and force:

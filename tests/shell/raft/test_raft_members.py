@@ -463,6 +463,22 @@ def test_force_new_cluster_keeps_state_and_has_no_effect_on_second_start(tmp_pat
     run_with_managers(tmp_path, scenario)
 
 
+def test_force_new_cluster_has_no_effect_after_member_has_joined_again(tmp_path: Path) -> None:
+    """A supervisor keeps the option while it runs, so it also passes it on after a demotion has cleared the store."""
+
+    async def scenario(raft_cluster: RaftManagers) -> None:
+        await raft_cluster.grow("a", "b")
+        member = raft_cluster.add("c")
+        await member.start(force_new_cluster=True)
+        await raft_cluster.until(member, lambda status: len(member_ids(status)) == 3)
+        await member.kill()
+        await member.start(force_new_cluster=True)
+        await raft_cluster.until(member, lambda status: status.leader is not None)
+        assert member_ids(await member.status()) == {"a", "b", "c"}
+
+    run_with_managers(tmp_path, scenario)
+
+
 def test_join_is_rejected_when_new_member_is_unreachable(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
