@@ -143,6 +143,17 @@ def test_rename_without_prune_is_rejected_for_any_program(change: dict) -> None:
     check(scenario)
 
 
+def test_second_writer_from_another_file_is_rejected() -> None:
+    async def scenario(user: User) -> None:
+        wiki = WIKI | {"ports": []}
+        await user.deploy(wiki=wiki)
+        docs = wiki | {"image": "docs:2", "command": ["serve"]}
+        assert "s_wiki is not in the file" in await user.deploy(file="new.yaml", docs=docs, fails=True)
+        assert "s_docs" not in await user.run("service ls")
+
+    check(scenario)
+
+
 def test_volume_moves_between_two_services_that_stay() -> None:
     async def scenario(user: User) -> None:
         other = DB | {"volumes": [f"new:{DATA}"]}

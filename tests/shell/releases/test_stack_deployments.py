@@ -210,7 +210,7 @@ def test_changing_verify_key_is_planned_and_neither_replaces_tasks_nor_reruns_jo
     deploy = ["stack", "deploy", "-d", "-c", str(file), "s"]
     assert main(deploy) == 0
     before = services(served)
-    for key, change in ("x-verify: /healthz", "nothing → /healthz"), ("", "/healthz → nothing"):
+    for key, change in ("x-verify: none", "nothing → none"), ("", "none → nothing"):
         file.write_text(text.replace("KEY", key))
         capsys.readouterr()
         assert main(["stack", "plan", "-c", str(file), "s"]) == 0

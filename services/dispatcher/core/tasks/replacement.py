@@ -38,7 +38,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
-from swarmbus.kit.model.workloads.canary import is_canary_task, is_update_held, with_stable_spec
+from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task, is_update_held, with_stable_spec
 from swarmbus.kit.model.workloads.completion import Completion, get_completion
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_work, is_task_up_to_date
@@ -172,7 +172,7 @@ def _may_restart_old_version(view: PlannerView, service: Service, task: Task, te
 
 
 def build_task_for_empty_slot(view: PlannerView, service: Service, slot: SlotKey, new_id: NewId, now: float) -> Task:
-    """Return a new task for a slot that has no active task. During a canary release, it has the stable version.
+    """Return a new task for a slot that has no active task. During a canary release or a pause, it has the old version.
 
     If an earlier task in the slot may still be running, the new task gets the desired state READY, which delays its
     start.
@@ -182,8 +182,26 @@ def build_task_for_empty_slot(view: PlannerView, service: Service, slot: SlotKey
     )
     # A node that returns gets the version of a global service that it had, until the update reaches it.
     ran = [task for task in view.get_slot_tasks(service.id, slot) if has_run(task)] if is_global(service.spec) else []
-    target = _service_for_replacement(view, service, ran[-1]) if ran else with_stable_spec(service)
+    model = ran[-1] if ran else _find_task_kept_by_pause(view, service)
+    target = _service_for_replacement(view, service, model) if model else with_stable_spec(service)
     return new_task(view, target, slot, new_id(), now, desired=TaskState.READY if still else None)
+
+
+def _find_task_kept_by_pause(view: PlannerView, service: Service) -> Task | None:
+    """Return a running task of the version before a paused update, which shows that this version still works.
+
+    A slot's own data may be in the format of the new version, so a service with such data has no such task.
+    """
+    if get_canary_status(service) or not (is_update_held(service) and can_abort_update(service)):
+        return None
+    if is_job(service.spec) or any("{{" in mount.source for mount in service.spec.task.container.mounts):
+        return None
+    before = service.previous_spec
+    if before is None:
+        return None
+    versions = {number for number, each in view.get_spec_versions(service.id).items() if is_same_code(each, before)}
+    old = (task for task in view.tasks_of_service(service.id).values() if task.spec_version in versions)
+    return next((task for task in old if is_task_active(task) and task.status.state is TaskState.RUNNING), None)
 
 
 def plan_task_eviction(

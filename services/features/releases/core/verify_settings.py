@@ -7,14 +7,15 @@ value counts as unset.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.syntax.value_parsing import format_duration, parse_duration_s, reject_value
 from swarmbus.kit.model.value import Value
 
@@ -52,6 +53,17 @@ def get_verify_settings(spec: ServiceSpec) -> VerifySettings:
         timeout_s=read_label("timeout", parse_verify_timeout_s),
         stable_s=read_label("stable", parse_verify_stable_s),
     )
+
+
+def find_unverifiable_paths(specs: Iterable[ServiceSpec]) -> Iterator[Problem]:
+    """Yield a problem for each service whose release would succeed without the request that its settings ask for."""
+    for spec in specs:
+        if get_verify_settings(spec).path and not any(port.protocol is Protocol.TCP for port in spec.endpoint.ports):
+            yield Problem(
+                path=f"{spec.annotations.name}: x-verify",
+                reason="has a path, but the service publishes no TCP port to request it from",
+                hint="publish a port, or replace the path with a healthcheck",
+            )
 
 
 def format_verify_settings(settings: VerifySettings) -> dict[str, str]:

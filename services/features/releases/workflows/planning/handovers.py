@@ -5,7 +5,7 @@ The previous writer stops first. If it would keep running, the deployment is rej
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from swarmbus.client.client import Client
@@ -25,15 +25,15 @@ from swarmbus.spec.stack.file import StackFile
 
 
 async def check_unlisted_writers(
-    client: Client, file: StackFile, steps: Sequence[ServiceStep], unlisted: Iterable[ServiceSpec]
-) -> list[str]:
+    client: Client, file: StackFile, steps: Sequence[ServiceStep], unlisted: Sequence[ServiceSpec]
+) -> None:
     """Raise FailedPrecondition if a service that the file lacks would keep writing next to its replacement.
 
-    Return a warning for each doubtful case. A stack can be deployed from several files, one at a time, so a service
-    that isn't in this file may be in another.
+    A stack can be deployed from several files, one at a time, so a service that isn't in this file may be in another.
+    That counts only for data that several services already share.
     """
-    warnings = []
-    for old in filter(is_long_running, unlisted):
+    running = list(filter(is_long_running, unlisted))
+    for old in running:
         name = old.annotations.name
         for step in steps:
             taken = list_taken_data((old, None), (step.old, step.spec))
@@ -42,8 +42,10 @@ async def check_unlisted_writers(
             staying = (each.old for each in steps if each.old is not None and each.spec and is_long_running(each.spec))
             is_shared = any(taken[0] in map_written_data(each) for each in staying)
             is_database = find_database_conflict(old, step.spec) is not None
+            is_only_writer = sum(taken[0] in map_written_data(each) for each in running) == 1
             if is_database or (
-                not is_shared and (is_same_program(old, step.spec) or await _was_in_file(client, file, name))
+                not is_shared
+                and (is_only_writer or is_same_program(old, step.spec) or await _was_in_file(client, file, name))
             ):
                 error = FailedPrecondition(
                     f"{name} is not in the file, and would keep writing to {taken[0]} next to {step.name}"
@@ -52,13 +54,8 @@ async def check_unlisted_writers(
                     f"if {step.name} replaces it, deploy with --prune, which stops {name} first and keeps the data"
                 )
                 if not is_database:
-                    error.add_note(f"if both must run, keep {name} in the file")
+                    error.add_note(f"if both must run, keep {name} in the file, or add its file with another -c")
                 raise error
-            warnings.append(
-                f"warning: {name} is not in the file, and keeps writing to {taken[0]} next to {step.name}; "
-                f"if {step.name} replaces it, that can corrupt the data, so deploy with --prune instead"
-            )
-    return warnings
 
 
 async def _was_in_file(client: Client, file: StackFile, service: str) -> bool:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
+from swarmbus.features.releases.core.verify_settings import find_unverifiable_paths
 from swarmbus.features.releases.records import PlanAction, concurrent_change_error
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
@@ -241,10 +242,11 @@ class DeploymentPlanner:
         client = self._context.client
         changed = [step.spec for step in plan.steps if step.verb is not PlanAction.LEAVE and step.spec is not None]
         errors.reject(find_unresolvable_names(file, changed))
+        errors.reject(find_unverifiable_paths(changed))
         planned = {step.name for step in plan.steps}
         unlisted = [each.spec for each in self.snapshot.services if each.name not in planned]
-        writers = await check_unlisted_writers(client, file, plan.steps, unlisted)
-        notices = (*await fetch_volume_notices(client, plan.steps), *writers)
+        await check_unlisted_writers(client, file, plan.steps, unlisted)
+        notices = await fetch_volume_notices(client, plan.steps)
         leftovers = (
             f"{each.name} is not in the file, and keeps running its old version; use --prune to remove it"
             for each in self.snapshot.services

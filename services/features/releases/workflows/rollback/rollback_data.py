@@ -58,6 +58,7 @@ class RollbackGuard:
         """Return a restored spec with a database's current image, because an earlier one may damage converted files.
 
         If the current image only fails, as when it rejects the files of an earlier major version, the rollback is the fix.
+        If its first task still waits to start, keeping it could cause the conversion.
         """
         image = service.spec.task.container.image
         if locate_database(service.spec) is None or not may_have_converted_data(spec, service.spec):
@@ -66,6 +67,10 @@ class RollbackGuard:
         versions = {each.version for each in found.specs if each.task.container.image == image}
         states = {each.status.state for each in found.tasks if each.spec_version in versions}
         if states & _FAILED_STATES and not states & _WORKING_STATES:
+            return spec
+        earlier = {each.status.state for each in found.tasks if each.spec_version not in versions}
+        is_first_start_due = bool(states and earlier) or TaskState.RUNNING in earlier
+        if is_first_start_due and all(each < TaskState.STARTING for each in states):
             return spec
         change = f"{service.name} would run an earlier image on data that its current one may have converted"
         self._skipped_changes.append(change)
