@@ -73,9 +73,9 @@ class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
     ports_taken: list[int]
     diagnosis: Diagnosis = Diagnosis()
     is_state_missing: bool = False
+    """Whether the host's settings name a state directory of the user's choice, which has no node."""
     node_record: str = ""
     """The file that records that the host's systemd unit has had a node, if it exists."""
-    """Whether the host's settings name a state directory of the user's choice, which has no node."""
     sudo_error: str = ""
     """The reason that a user other than root can't use sudo, if sudo is installed."""
     lone_address: str = ""
