@@ -8,6 +8,7 @@ Invariants:
 
 - Evidence has only changes that can't be undone: committed removals, and forced new clusters.
 - A stale or restored manager proves nothing about a later membership, which has another incarnation or forced count.
+- A cluster that was forced from a copy of a manager's disk stops no member that reaches the original.
 """
 
 from __future__ import annotations
@@ -51,9 +52,7 @@ def find_removal(
         return None
     # The other cluster must continue from a current member of this one. Otherwise, forcing a cluster from the old
     # store of a removed manager would stop the cluster that removed it.
-    continued = theirs.members | {node_id: gone for node_id, gone in theirs.removed.items() if gone.may_return}
-    others = [member for member in mine.members.values() if member.node_id != me.node_id]
-    shared = [member for member in others if _find_record(continued, member)]
+    continued, shared = _collect_continued(theirs), list_survivors(me, mine, theirs)
     if not shared:
         return None
     if _find_record(continued, me):
@@ -66,9 +65,26 @@ def find_removal(
     return Removal.SUPERSEDED
 
 
+def list_survivors(
+    me: MemberRecord, mine: MembershipConfiguration, theirs: MembershipConfiguration
+) -> list[MemberRecord]:
+    """Return this member's records of the other members that ``theirs`` continues from."""
+    continued = _collect_continued(theirs)
+    return [each for each in mine.members.values() if each.node_id != me.node_id and _find_record(continued, each)]
+
+
+def is_forced_from_copy(survivor: MemberRecord, response: MembershipConfiguration, forced_count: int) -> bool:
+    """Return whether a survivor's own ``response`` shows that it wasn't forced, so a copy of its disk was."""
+    return response.forced_count < forced_count and _find_record(response.members, survivor) is not None
+
+
 def list_dropped_members(configuration: MembershipConfiguration) -> list[MemberRecord]:
     """Return the members that a forced new cluster dropped, and that haven't joined it since."""
     return [record for _, record in sorted(configuration.removed.items()) if not record.may_return]
+
+
+def _collect_continued(configuration: MembershipConfiguration) -> dict[NodeId, MemberRecord]:
+    return configuration.members | {node_id: gone for node_id, gone in configuration.removed.items() if gone.may_return}
 
 
 def _find_record(records: dict[NodeId, MemberRecord], member: MemberRecord) -> MemberRecord | None:

@@ -80,6 +80,8 @@ class MemberContext:
         """
         self.campaign_held_until = 0.0
         """The earliest time for this member's first election, so that it can first detect its removal."""
+        self.removal_checks = 0
+        """The number of proofs of this member's removal that are being checked. They also delay its first election."""
         self.had_leader = False
         """Whether this process has led or followed a leader."""
         self._post = post

@@ -357,7 +357,7 @@ class Member(MemberContext):
         """
         now = self.clock.monotonic()
         waits = self.elections.is_deferring_to_candidate(now) or self.elections.has_recent_leader(now)
-        is_held = now < self.campaign_held_until and not self.had_leader
+        is_held = (now < self.campaign_held_until or self.removal_checks > 0) and not self.had_leader
         if not self.is_member or is_held or (waits and not self.elections.transfer):
             return False
         if self.elections.transfer or self.elections.won_pre_vote(

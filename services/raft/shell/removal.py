@@ -9,6 +9,7 @@ ends it.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,7 +27,14 @@ from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.raft.core.members import MemberRecord, MembershipConfiguration
-from swarmbus.raft.core.removal import Removal, build_evidence, find_removal, list_dropped_members
+from swarmbus.raft.core.removal import (
+    Removal,
+    build_evidence,
+    find_removal,
+    is_forced_from_copy,
+    list_dropped_members,
+    list_survivors,
+)
 from swarmbus.raft.member.encrypted_files import RECOVERY_HINT
 from swarmbus.raft.shell.links import PeerConnections
 from swarmbus.raft.shell.run_loop import Driver
@@ -75,6 +83,8 @@ class RemovalDetector:
         self._comparing: set[NodeId] = set()
         self._contact_at: dict[tuple[NodeId, str], float] = {}
         """When to contact each unlinked manager next, by node ID and address."""
+        self._copies: set[tuple[str, int]] = set()
+        """The incarnations and forced counts of the clusters that are known to be forced from a copy of a disk."""
         self._proof = MembershipConfiguration()
         if len(member.member_ids) > 1:
             member.campaign_held_until = self._started_at + STARTUP_HOLD_S
@@ -180,6 +190,42 @@ class RemovalDetector:
         removal = find_removal(member.record, member.log.membership.latest, theirs, had_leader=member.had_leader)
         if removal is None or member.removal is not None:
             return
+        if removal is Removal.SUPERSEDED:
+            member.removal_checks += 1
+            self._tasks.spawn("check survivors", self._check_survivors(theirs, had_leader=member.had_leader))
+        else:
+            await self._record_removal(removal, theirs)
+
+    async def _check_survivors(self, theirs: MembershipConfiguration, *, had_leader: bool) -> None:
+        """Accept a forced new cluster, unless the manager that it continues from still belongs to this one."""
+        member, history = self._member, self._member.log.membership
+        try:
+            survivors = list_survivors(member.record, history.latest, theirs)
+            if any(await asyncio.gather(*(self._was_copied(each, theirs.forced_count) for each in survivors))):
+                self._log.warning("ignoring a cluster that was forced from a copy of a running manager's store")
+            elif member.removal is None and (
+                removal := find_removal(member.record, history.latest, theirs, had_leader=had_leader)
+            ):
+                await self._record_removal(removal, theirs)
+        finally:
+            member.removal_checks -= 1
+            self._driver.wake()
+
+    async def _was_copied(self, survivor: MemberRecord, forced_count: int) -> bool:
+        """Query a survivor at its recorded address. If it doesn't respond, its last response applies."""
+        key = (survivor.incarnation, forced_count)
+        with suppress(SwarmError, msgspec.MsgspecError):
+            connection = await self._links.dial(survivor)
+            try:
+                reply = await connection.call(consensus.COMPARE_MEMBERSHIP, self._encode_evidence())
+            finally:
+                await connection.close()
+            response = msgspec.msgpack.decode(reply.configuration, type=MembershipConfiguration)
+            (self._copies.add if is_forced_from_copy(survivor, response, forced_count) else self._copies.discard)(key)
+        return key in self._copies
+
+    async def _record_removal(self, removal: Removal, theirs: MembershipConfiguration) -> None:
+        member = self._member
         stored = _StoredRemoval(member.record.incarnation, theirs)
         try:
             self._disk.write_atomic(self._directory / removal, msgspec.json.encode(stored))

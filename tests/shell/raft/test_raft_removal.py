@@ -21,14 +21,15 @@ def is_removed(status: RaftStatus) -> bool:
     return status.state == "removed"
 
 
-async def force_cluster(managers: RaftManagers, names: str) -> tuple[RaftManager, list[RaftManager]]:
-    """Lose all managers, and force a new cluster on the first. Return it and the lost ones."""
+async def force_cluster(managers: RaftManagers, names: str, port: int = 100) -> tuple[RaftManager, list[RaftManager]]:
+    """Lose all managers, and force a new cluster on the first, at ``port``. Return it and the lost ones."""
     await managers.grow(*names)
     await (await managers.leader()).client().propose([create(Node(id=NodeId("x")))])
     for manager in managers.all.values():
         await manager.client().read_barrier()
     await managers.close()
     survivor, *lost = managers.all.values()
+    survivor.port = port
     await survivor.start(force_new_cluster=True)
     await managers.until(survivor, lambda status: status.ready)
     return survivor, lost
@@ -105,6 +106,47 @@ def test_manager_that_joined_after_restored_copy_does_not_stop_forced_cluster(tm
         assert not survivor.app.member.is_stale
 
     run_with_managers(tmp_path / "homes", scenario)
+
+
+@pytest.mark.parametrize("advertised_port", [100, 900], ids=["remembered address", "own address"])
+def test_forced_copy_does_not_stop_cluster_of_running_original(tmp_path: Path, advertised_port: int) -> None:
+    async def compare(manager: RaftManager, copy: RaftManager) -> None:
+        await manager.app._removal.serve(None, copy.app._removal._encode_evidence())
+        await manager.app.driver.until(lambda: not manager.app.member.removal_checks)
+        assert not (await manager.status()).is_superseded
+
+    async def scenario(managers: RaftManagers) -> None:
+        await managers.grow("a", "b", "c")
+        original, restarted, running = managers.all.values()
+        await running.client().read_barrier()
+        await restarted.stop()
+        await original.stop()
+        copy = RaftManager("a", 900, tmp_path / "copy", managers.network, advertised_port=advertised_port)
+        shutil.copytree(original.directory, copy.directory)
+        await original.start()
+        managers.all["copy"] = copy
+        await copy.start(force_new_cluster=True)
+        await compare(running, copy)
+        await restarted.start()
+        await compare(restarted, copy)
+        await original.stop()  # The others remember that the copy isn't the original.
+        for manager in (restarted, running):
+            await compare(manager, copy)
+        status = await managers.until(running, lambda status: status.leader in {"b", "c"})
+        await managers.all[status.leader].client().propose([create(Node(id=NodeId("y")))])
+
+    run_with_managers(tmp_path / "homes", scenario)
+
+
+def test_survivor_at_new_address_stops_lost_managers(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        _, lost = await force_cluster(managers, "abc", port=900)
+        for manager in lost:
+            await manager.start()
+        for manager in lost:
+            assert (await managers.until(manager, is_removed)).is_superseded
+
+    run_with_managers(tmp_path, scenario)
 
 
 def test_recovery_advice_prefers_forced_cluster_to_longer_old_log(tmp_path: Path) -> None:

@@ -81,6 +81,8 @@ class RaftManager:
     directory: Path
     network: MemoryNetwork
     known: tuple[ManagerPeer, ...] = ()
+    advertised_port: int = 0
+    """The port to advertise instead of ``port``."""
     settings: dict[str, object] = field(default_factory=dict)
     disk: DurableFileSystem = REAL_DISK
     app: RaftApp | None = None
@@ -109,7 +111,7 @@ class RaftManager:
             role=Role.MANAGER,
             certificates_dir="",
             identity_serial=1,
-            remote_addr=f"{self.name}:{self.port}",
+            remote_addr=f"{self.name}:{self.advertised_port or self.port}",
             managers=(self.peer, *self.known),
         )
         self.node = FakeNode(facts)
