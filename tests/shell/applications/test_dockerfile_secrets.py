@@ -60,3 +60,17 @@ def test_dockerfile_gets_only_named_secret_files(
     assert main(["stack", "deploy", "--build", where, "-c", "stack.yaml", "shop"]) != 0
     assert set(listing.read_text().split()) & {*SECRET, *PUBLIC} == {*PUBLIC, *included}
     assert "the build doesn't get files with keys or passwords: .env" in capfd.readouterr().err
+
+
+def test_builder_that_skips_own_ignore_file_gets_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only BuildKit reads ``Dockerfile.dockerignore``."""
+    listing = tmp_path / "listing"
+    files = {"stack.yaml": "services: {web: {build: .}}", ".env": "A=1", "Dockerfile.dockerignore": ".env\n*.pem"}
+    app = write_files(tmp_path / "shop", PUBLIC | files)
+    write_files(tmp_path / "bin", {"docker": DOCKER.format(listing=listing)})
+    for program in (app / "api/run", tmp_path / "bin/docker"):
+        program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    monkeypatch.chdir(app)
+    assert main(["stack", "deploy", "--build", "local", "-c", "stack.yaml", "shop"]) != 0
+    assert set(listing.read_text().split()) & {".env", "api/run"} == {"api/run"}

@@ -49,15 +49,15 @@ async def build_dockerfile(
     build.log.secrets += select_credentials(dict(build.source.args)).values()
     source = build.source
     found = await asyncio.to_thread(scan_context, source.context, source.path)
+    ignore_file = await asyncio.to_thread(find_ignore_file, source.context, source.path)
     if found.secret:
-        ignore_file = await asyncio.to_thread(find_ignore_file, source.context, source.path)
         report(f"warning: the build doesn't get files with keys or passwords: {format_names(found.secret)}")
         report(f"  hint: to include one, add a line such as !{found.secret[0]} to the end of {ignore_file}")
 
     async def build_locally() -> PushedImage:
-        if not found.secret:
+        if not found.secret and ignore_file == source.context / ".dockerignore":
             return await locally(build)
-        # Docker has no flag that excludes a file, and only BuildKit reads an ignore file outside the context.
+        # Docker has no flag that excludes a file, and only BuildKit reads a Dockerfile's own ignore file.
         with TemporaryDirectory(prefix="swarmbus-context-") as parent:
             copy = Path(parent, "context")
             await asyncio.to_thread(copy_context, source.context, found.require_readable(), copy)
