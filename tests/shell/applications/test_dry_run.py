@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.workflows.source import django_settings
+from swarmbus.features.releases.workflows.planning import build
 from tests.shell.applications.test_app_variables import server, with_client  # noqa: F401
 from tests.support.inputs.source_apps import write_files
 
@@ -61,6 +63,18 @@ def test_dry_run_reports_dockerfile_build(app: Path, capsys: Capture) -> None:
     write_files(app, {"stack.yaml": "services: {web: {build: .}}", "Dockerfile": "FROM scratch"})
     assert main(["stack", "plan", "-c", "stack.yaml", "shop"]) == 0
     assert "would rebuild shop_web" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_rebuilt"), [((), False), (("--no-cache",), True), (("--update-runtimes",), True)]
+)
+def test_dry_run_of_unchanged_source_reports_requested_build(
+    app: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], is_rebuilt: bool
+) -> None:
+    monkeypatch.setattr(build, "_hash_inputs", AsyncMock(return_value="same"))
+    monkeypatch.setattr(build, "fetch_input_digests", AsyncMock(return_value={"same"}))
+    assert main(["deploy", "--dry-run", *flags]) == 0
+    assert ("would rebuild" in capsys.readouterr().out) is is_rebuilt
 
 
 def test_dry_run_does_not_load_django_settings(app: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -163,7 +163,6 @@ def _add_drop_settings_flag(parser: CommandParser) -> None:
 
 def _add_update_runtimes_flag(parser: CommandParser) -> None:
     add_boolean_flag(parser, "--update-runtimes", help="update runtimes to their newest patch, and unpinned packages")
-    parser.declare_conflict("--update-runtimes", "--dry-run")
 
 
 def _add_dashboard_flags(parser: CommandParser) -> None:

@@ -381,10 +381,11 @@ async def predict_builds(
     for owners in groups.values():
         source = SourceBuild(file.builds[owners[0].annotations.name], owners, variables, options)
         digest, stack = await _hash_inputs(context, source), await _choose_store(context, source)
+        is_forced = options.no_cache or (options.updates_runtimes and source.build.folder is not None)
         for spec in owners:
             name, current = spec.annotations.name, with_current_image(spec, existing)
             image = current.task.container.image
-            is_reusable = not options.no_cache and image_names.find_image_stack(image) == stack
+            is_reusable = not is_forced and image_names.find_image_stack(image) == stack
             if is_reusable and digest in await fetch_input_digests(context, file.name, image):
                 planned[name] = current
                 continue
