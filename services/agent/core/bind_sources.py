@@ -57,11 +57,16 @@ def check_source(record: SourceRecord, found: SourceState) -> SourceRecord:
     return SourceRecord() if found == MISSING else SourceRecord(accepted=found)
 
 
+def is_same_source(accepted: SourceState, found: SourceState) -> bool:
+    """Return whether two states are those of one directory. Some file systems, such as XFS, can change IDs at boot."""
+    return found.identity == accepted.identity or replace(found, identity=accepted.identity) == accepted
+
+
 def _is_usable(record: SourceRecord, found: SourceState) -> bool:
     accepted, rejected = record.accepted, record.rejected
     if found == MISSING:
         return False
-    if not found.is_directory or (accepted is not None and accepted.identity == found.identity):
+    if not found.is_directory or (accepted is not None and is_same_source(accepted, found)):
         return True
     # A user has touched the directory. A program that writes to a mount point would also change its entries.
     if rejected is not None and rejected.entries == found.entries and rejected.modified_at != found.modified_at:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.agent.core.bind_sources import MISSING, SourceRecord, check_source
+from swarmbus.agent.core.bind_sources import MISSING, SourceRecord, check_source, is_same_source
 from swarmbus.agent.core.task_bundle import NodeFacts, expand_bind_mounts
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_locks import NO_ASSIGNMENT_MESSAGE
@@ -186,7 +186,7 @@ class MountGate:
             if found is None or (found == MISSING and record.is_used and is_left_to_engine):
                 continue
             # A directory that was created for another mount doesn't replace the data.
-            is_substitute = is_created and record.accepted is not None and record.accepted.identity != found.identity
+            is_substitute = is_created and record.accepted is not None and not is_same_source(record.accepted, found)
             record = check_source(record, MISSING if is_substitute and record.is_used else found)
             # Don't store the leader's record of one service, which would then apply to every service on this node.
             is_own = record.rejected is None or (self._sources.get(path) or SourceRecord()).is_used

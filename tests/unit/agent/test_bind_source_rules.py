@@ -37,3 +37,11 @@ def test_touch_accepts_substitute_but_write_does_not() -> None:
 
 def test_source_in_run_directory_is_created_again_after_boot() -> None:
     assert not check_source(SourceRecord(accepted=replace(ON_DISK, mount_point="/run")), MISSING).is_used
+
+
+def test_empty_source_is_accepted_after_boot_renumbers_its_disk() -> None:
+    """XFS derives a file system's ID from its device number."""
+    record = SourceRecord(accepted=(empty := replace(ON_DISK, entries=0)))
+    assert check_source(record, replace(empty, identity="5:2")).rejected is None
+    assert check_source(record, replace(empty, identity="5:2", mount_point="/")).rejected
+    assert check_source(record, replace(empty, identity="5:2", modified_at=60.0)).rejected
