@@ -4,6 +4,7 @@ frames.
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking.ingress import IngressConfig
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import (
+    Annotations,
     ConfigReference,
     ContainerSpec,
     DriverConfig,
@@ -497,3 +499,11 @@ def test_host_mode_port_with_address_option_does_not_listen_on_all_addresses() -
     port = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST, ingress=ingress)
     bindings = config_of(bundle_of(ContainerSpec(), endpoint=EndpointSpec(ports=(port,))))["HostConfig"]["PortBindings"]
     assert bindings == {"80/tcp": [{"HostIp": "10.0.0.1", "HostPort": "80"}]}
+
+
+def test_host_mode_port_with_address_label_does_not_listen_on_all_addresses() -> None:
+    port = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST)
+    bundle = bundle_of(ContainerSpec(), endpoint=EndpointSpec(ports=(port,)))
+    annotations = Annotations(name="web", labels={"swarmbus.ingress.80.address": "10.0.0.1"})
+    bundle = dataclasses.replace(bundle, spec=msgspec.structs.replace(bundle.spec, annotations=annotations))
+    assert config_of(bundle)["HostConfig"]["PortBindings"] == {"80/tcp": [{"HostIp": "10.0.0.1", "HostPort": "80"}]}

@@ -26,7 +26,7 @@ from swarmbus.agent.drivers.task_files import (
     decode_secret_env_vars,
 )
 from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, to_engine_network_name
-from swarmbus.kit.model.networking.ingress import ANY_ADDRESSES
+from swarmbus.kit.model.networking.ingress import ANY_ADDRESSES, effective_port
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, HealthCheck, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields, get_non_default_fields
@@ -247,7 +247,8 @@ def _build_port_bindings(bundle: TaskBundle, addr: str) -> dict[str, list[Json]]
     A host-mode port listens on all addresses, as in Docker, unless it has the ``address`` option. A port that only the
     gateways use listens on ``addr``, because a node without a firewall would expose it on every other address too.
     """
-    limited = {each.target_port for each in bundle.spec.endpoint.ports if {*each.ingress.addresses} - {*ANY_ADDRESSES}}
+    ports = (effective_port(each, bundle.spec.annotations.labels) for each in bundle.spec.endpoint.ports)
+    limited = {each.target_port for each in ports if {*each.ingress.addresses} - {*ANY_ADDRESSES}}
     hidden: dict[str, list[Json]] = {}
     published: dict[str, dict[int, Json]] = {}
     for need in bundle.ports:
