@@ -344,7 +344,7 @@ def _with_previous_options(
     """Return ``port`` with its previous ingress options, which Docker can't express.
 
     A port keeps its options when one of its numbers changes, or when it takes another's position in a list of the same
-    length. A port that is added doesn't inherit them.
+    length. A port that is added doesn't inherit them. ``public`` never moves to the target of another port.
     """
     old_by_key = {_port_identity_key(each): each for each in before}
     left = [each for each in before if _port_identity_key(each) not in map(_port_identity_key, wanted)]
@@ -355,6 +355,8 @@ def _with_previous_options(
         (each for each in left if len(before) == len(wanted) and before.index(each) == wanted.index(port)),
     )
     same = old_by_key.get(_port_identity_key(port)) or next(moved, port)
+    if same.target_port != port.target_port and any(each.target_port == port.target_port for each in before):
+        return replace(port, ingress=replace(same.ingress, public=False))
     return replace(port, ingress=same.ingress)
 
 

@@ -32,6 +32,7 @@ from swarmbus.spec.docker.to_docker import service_spec
 from swarmbus.web.core.spec_changes import diff_service_specs
 from tests.support.fakes.pki import web_certificate
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
+from tests.support.simulated.diagnosis import why
 
 USERS = b"ada:$2y$05$" + b"a" * 53
 LOGIN = "8080:80,basic-auth=users"
@@ -198,6 +199,43 @@ def test_port_that_cannot_be_covered_is_rejected_or_unpublished_if_stored(other:
     swarm.scale("web", 2)
 
 
+@pytest.mark.parametrize("is_dismissed", [False, True])
+def test_unpublished_port_is_issue_until_it_is_published_again_or_dismissed(is_dismissed: bool) -> None:
+    swarm, stored = start(), Service(id=ServiceId("id-web"), spec=build_spec(LOGIN, "9090:80,mode=host"))
+    swarm.write(create(stored), create(build_spec_version(stored)))
+    swarm.advance_time(100)
+    (issue,) = why(swarm.planning.pending, "web", swarm.now).issues
+    assert "no longer publishes 9090:80" in issue.text
+    assert "service update --label-rm swarmbus.unpublished web" in issue.remedy
+    republished = replace(swarm.service().spec, endpoint=build_spec(LOGIN, "9090:80,mode=host,public").endpoint)
+    update(swarm, build_spec(LOGIN) if is_dismissed else republished)
+    swarm.advance_time(100)
+    assert not why(swarm.planning.pending, "web", swarm.now).issues
+
+
+@pytest.mark.parametrize(
+    ("other", "removed"),
+    [
+        ("9090:80,path=/hook,public", {"remote-user:", "x-forwarded-user:"}),
+        ("9090:80,basic-auth=users", {"remote-user:"}),
+        ("9090:80,forward-auth=other:80/", {"remote-user:"}),
+        ("9090:80,forward-auth=other:80/,forward-auth-header=remote_user", set()),
+        ("9090:80,http", set()),
+        ("9090:81,http", set()),
+    ],
+)
+def test_port_removes_headers_that_login_of_another_port_sets(other: str, removed: set[str]) -> None:
+    headers = "".join(f",forward-auth-header={each}" for each in ("Remote-User", "Authorization", "Set-Cookie"))
+    ports = f"8080:80,forward-auth=login:80/{headers}", other
+    swarm = start(build_spec(*ports))
+    update(swarm, build_spec(*ports, image="v2"))
+    swarm.settle(agents=False)
+    routes = {each.published_port: each for each in RouteTableBuilder(swarm.state).build_full_table().routes}
+    assert not routes[8080].ingress.http.request_headers
+    assert set(routes[9090].ingress.http.request_headers) == removed
+    assert not routes[9090].task_options, "the old version's tasks have the same rules"
+
+
 def test_running_task_with_bypassing_host_port_is_replaced() -> None:
     swarm = start(build_spec("8080:80", "9090:80,mode=host"))
     swarm.write(build_update_op(replace(swarm.service(), spec=build_spec(LOGIN, "9090:80,mode=host"))))
@@ -263,6 +301,15 @@ def test_port_keeps_options_when_docker_api_changes_numbers(numbers: tuple[int, 
     body["EndpointSpec"]["Ports"][0] |= {"PublishedPort": numbers[0], "TargetPort": numbers[1]}
     ports = parse_service_spec(body, old).endpoint.ports
     assert [each.ingress for each in ports] == [each.ingress for each in old.endpoint.ports]
+
+
+@pytest.mark.parametrize("published", [9090, 9091])
+def test_public_port_does_not_bypass_login_of_target_that_docker_api_gives_it(published: int) -> None:
+    old = build_spec(LOGIN, "9090:90,public")
+    body = service_spec(old)
+    body["EndpointSpec"]["Ports"][1] |= {"PublishedPort": published, "TargetPort": 80}
+    swarm = start(parse_service_spec(body, old))
+    assert get_controls(swarm)[published] == {"basic-auth": "users"}
 
 
 def test_dashboard_preview_lists_port_options() -> None:

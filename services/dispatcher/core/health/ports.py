@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.health.context import (
     IssueContext,
+    build_service_issue,
     get_service_issue_key,
     report_finding,
 )
@@ -28,6 +29,7 @@ from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
+from swarmbus.kit.model.networking.port_coverage import UNPUBLISHED_LABEL, format_port_numbers
 from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
 from swarmbus.kit.model.objects import Node, Service, get_stack_name
 from swarmbus.kit.model.specs import Replicated
@@ -144,9 +146,21 @@ def find_traffic_issues(
         yield report_finding(
             "port", service, WARN if is_planned else BAD, finding, "maintenance" if is_planned else "login"
         )
+    yield from _find_unpublished_port_issue(service)
     is_turned_off = isinstance(service.spec.mode, Replicated) and get_desired_replicas(service) == 0
     if found is not None and not is_turned_off and not (found.is_from_gateway and is_explained):
         yield _build_server_error_issue(context, service, found, unserved)
+
+
+def _find_unpublished_port_issue(service: Service) -> Iterator[Issue]:
+    removed = service.spec.annotations.labels.get(UNPUBLISHED_LABEL, "").split()
+    if missing := [each for each in removed if each not in map(format_port_numbers, service.spec.endpoint.ports)]:
+        text = f"service {service.name} no longer publishes {', '.join(missing)}, which bypassed its access controls"
+        remedy = suggest(
+            "if anyone may use such a port, publish it again with the option public. Otherwise, run ",
+            swarmctl("service update --label-rm", UNPUBLISHED_LABEL, service.name),
+        )
+        yield build_service_issue("port", service, WARN, text, "unpublished", remedy=remedy)
 
 
 def _find_server_errors(context: IssueContext, service: Service) -> ServerErrors | None:

@@ -23,9 +23,11 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking import engine_names
 from swarmbus.kit.model.networking.ingress import LABELS as INGRESS_PREFIX
+from swarmbus.kit.model.networking.port_coverage import UNPUBLISHED_LABEL
 from swarmbus.kit.model.networking.route_costs import DISCOVERY_LABEL
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.port_protections import DROP_LABEL
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
@@ -142,6 +144,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     DOMAINS_LABEL: ON_SERVICES,
     PROXY_LABEL: ON_SERVICES,
     MAINTENANCE_LABEL: ON_SERVICES,
+    UNPUBLISHED_LABEL: ON_SERVICES,
     ONE_OFF_LABEL: ON_SERVICES,
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
     # Operators can set ingress labels, because the port options that result from them are checked later.
@@ -155,6 +158,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     # The web process converts these labels to spec fields, which have their own checks. A stored one has no effect.
     "swarmbus.autoscale.": REMOVABLE,
     METRIC_LABEL: REMOVABLE,
+    DROP_LABEL: REMOVABLE,
     "swarmbus.update.canary": REMOVABLE,
     stack_expiry.LEFT: REMOVABLE,
     REJECTED_FINGERPRINT_LABEL: REMOVABLE,

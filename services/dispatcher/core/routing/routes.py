@@ -50,7 +50,13 @@ from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import get_wake_timeout_s
 from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
-from swarmbus.kit.model.networking.port_policies import get_task_options, is_restricted, list_required_options
+from swarmbus.kit.model.networking.port_coverage import list_foreign_login_headers, without_request_headers
+from swarmbus.kit.model.networking.port_policies import (
+    get_task_options,
+    is_restricted,
+    list_access_controls,
+    list_required_options,
+)
 from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS, is_listed_for_discovery
 from swarmbus.kit.model.networking.sites import is_reached_by_tunnel
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
@@ -368,12 +374,15 @@ class RouteTableBuilder:
         specs = {each: find_version_spec(view, service, each) for each in in_use}
         if service.endpoint.spec == service.spec.endpoint:  # Otherwise, the allocated ports have outdated options.
             specs = {version: spec for version, spec in specs.items() if spec is not service.spec}
+        guarded = [port for port in ports if list_access_controls(port.ingress)]
         for port in ports:
-            ingress, http = self._resolve_ingress_config(port.ingress), port.ingress.http
+            forged, http = list_foreign_login_headers(port, guarded), port.ingress.http
+            ingress = without_request_headers(self._resolve_ingress_config(port.ingress), forged)
             options, versions = {get_task_options(ingress): 0} if specs else {}, {}
             for version, spec in specs.items():
                 own = find_version_port(spec, service, port)
-                index = options.setdefault(get_task_options(self._resolve_ingress_config(own.ingress)), len(options))
+                resolved = without_request_headers(self._resolve_ingress_config(own.ingress), forged)
+                index = options.setdefault(get_task_options(resolved), len(options))
                 versions[version] = own.target_port, index
             if (single := singles.get(ingress.slot)) is None:
                 backends = list(build_backends(port, indexed, canary_tasks, versions))

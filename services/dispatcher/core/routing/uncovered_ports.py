@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, next_spec_version
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import LABELS
-from swarmbus.kit.model.networking.port_coverage import find_uncovered_ports
+from swarmbus.kit.model.networking.port_coverage import UNPUBLISHED_LABEL, find_uncovered_ports, format_port_numbers
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -48,5 +48,6 @@ def _without_ports(spec: ServiceSpec, indexes: Iterable[int]) -> ServiceSpec:
     unused = {port.name for port in spec.endpoint.ports} - {port.name for port in ports}
     prefixes = tuple(f"{LABELS}{name}." for name in unused)
     labels = {key: value for key, value in spec.annotations.labels.items() if not key.startswith(prefixes)}
+    labels[UNPUBLISHED_LABEL] = " ".join(format_port_numbers(spec.endpoint.ports[index]) for index in sorted(removed))
     annotations = replace(spec.annotations, labels=labels)
     return replace(spec, annotations=annotations, endpoint=replace(spec.endpoint, ports=ports))

@@ -5,7 +5,9 @@ Invariant: a port without the option ``public`` has each kind of access control 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -14,7 +16,12 @@ from swarmbus.kit.model.networking.port_policies import list_access_controls
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, PublishMode
 
+UNPUBLISHED_LABEL: Final = "swarmbus.unpublished"
+"""The stored ports that the leader removed because they bypassed access controls, each as ``PUBLISHED:TARGET``."""
 _NO_HTTP = HttpConfig()
+_USER_HEADER: Final = "x-forwarded-user"
+_CREDENTIAL_HEADERS: Final = frozenset({"authorization", "cookie", "set-cookie"})
+"""An application verifies these itself, and a webhook may need them."""
 
 
 def list_written_ports(spec: ServiceSpec) -> list[PortConfig]:
@@ -28,6 +35,23 @@ def cover_port(port: PortConfig, ports: Iterable[PortConfig]) -> PortConfig:
     for other in () if ingress.public else _select_siblings(port, ports):
         ingress = _add_missing_controls(ingress, other.ingress)
     return port if ingress == port.ingress else replace(port, ingress=replace(ingress, plane=DataPlane.USERLAND))
+
+
+def list_foreign_login_headers(port: PortConfig, ports: Iterable[PortConfig]) -> list[str]:
+    """Return the headers that only the logins of other ports set. The target trusts them, so this port removes them."""
+    names = {name for each in _select_siblings(port, ports) for name in _list_login_headers(each.ingress)}
+    return sorted(names - _list_login_headers(port.ingress) - _CREDENTIAL_HEADERS)
+
+
+def without_request_headers(ingress: IngressConfig, names: Iterable[str]) -> IngressConfig:
+    """Return options that also remove these headers from requests. Only an HTTP port can do that."""
+    if ingress.http is None or not (rules := tuple(f"{name}:" for name in names)):
+        return ingress
+    return replace(ingress, http=replace(ingress.http, request_headers=(*ingress.http.request_headers, *rules)))
+
+
+def format_port_numbers(port: PortConfig) -> str:
+    return f"{port.published_port}:{port.target_port}"
 
 
 def find_uncovered_ports(spec: ServiceSpec) -> Iterator[tuple[int, str]]:
@@ -52,6 +76,13 @@ def find_uncovered_ports(spec: ServiceSpec) -> Iterator[tuple[int, str]]:
 
 def _select_siblings(port: PortConfig, ports: Iterable[PortConfig]) -> Iterator[PortConfig]:
     return (each for each in ports if (each.target_port, each.protocol) == (port.target_port, port.protocol))
+
+
+def _list_login_headers(ingress: IngressConfig) -> set[str]:
+    """Return the names in one spelling, because gateways ignore their case and punctuation."""
+    http = ingress.http or _NO_HTTP
+    names = {re.sub("[^a-z0-9]", "-", name.lower()) for name in http.forward_auth_headers}
+    return names | {_USER_HEADER} if http.basic_auth_secret or http.forward_auth else set()
 
 
 def _add_missing_controls(own: IngressConfig, other: IngressConfig) -> IngressConfig:
