@@ -122,6 +122,11 @@ def test_application_restores_its_own_dump(
     assert restore.returncode == 0, restore.stderr.decode()
     assert is_denied(server, "select wipe()", reader)
     assert is_denied(server, "select private()", writer)
+    with DatabaseServer() as plain:
+        target = ("-h", "127.0.0.1", "-p", str(plain.create().port), "-U", "app", "-d", "app")
+        restore = plain.run(plain.runtime / "bin/pg_restore", *options, *target, stdin=dump, variables=variables)
+        assert restore.returncode == 0, restore.stderr.decode()
+        assert plain.query("select wipe()") == "1"
     assert server.query("select wipe()", **writer) == "1"
 
 
