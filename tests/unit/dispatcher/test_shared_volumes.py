@@ -246,3 +246,15 @@ def test_database_replicas_on_one_pinned_volume_are_rejected(image):
     check_one_writer(state, Service(id=ServiceId("s"), spec=spread(spec)))
     with pytest.raises(FailedPrecondition, match="the replicas of db would each run"):
         check_one_writer(state, Service(id=ServiceId("s"), spec=spec))
+
+
+def test_replicas_keep_shared_volume_when_scaled_beyond_limit_per_node():
+    swarm = MemorySwarm(3)
+    swarm.create_service(spread(with_volume(replicas=2), Placement(max_replicas=2)))
+    swarm.advance_time(30)
+    before = slot_nodes(swarm)
+    swarm.scale("db", 3)
+    swarm.set_image("db", "v2")
+    swarm.advance_time(200)
+    assert (copies(swarm), set(slot_nodes(swarm).values())) == ({before[1]}, {before[1]})
+    assert len(swarm.running("db")) == 2

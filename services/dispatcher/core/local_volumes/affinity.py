@@ -331,8 +331,10 @@ def volume_pins_slot(
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return preference
-    # Of replicas that the user has spread, only the one that had the volume first stays with it.
-    return mounted.is_slots_own or not spreads_replicas(spec) or volume.slot in {0, slot}
+    # Of replicas that the user has spread, only the one that had the volume first stays with it. If a node's limit
+    # allows several, they may share the volume already, and an added replica must not send them to empty copies.
+    may_share = spec.task.placement.max_replicas > 1 or not spreads_replicas(spec)
+    return mounted.is_slots_own or may_share or volume.slot in {0, slot}
 
 
 def find_pinned_node(view: StoreView, service: Service, slot: SlotKey) -> NodeId | None:
