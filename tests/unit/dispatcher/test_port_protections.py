@@ -21,9 +21,11 @@ from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.parsing import port as parse_port
+from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import DataPlane, FailureAction, TaskState, UpdateState
+from swarmbus.kit.model.validation.validate_port_policies import check_port_policies
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.spec_features import FEATURES
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
@@ -316,3 +318,11 @@ def test_dashboard_preview_lists_port_options() -> None:
     (change,) = diff_service_specs(build_spec(f"{LOGIN},{ALLOW}"), build_spec("8080:80,http"))
     before = f"8080:80 http, {ALLOW}, basic-auth=users"
     assert change == {"field": "Port options", "before": before, "after": "8080:80 http"}
+
+
+@pytest.mark.parametrize(("address", "is_rejected"), [("127.0.0.1", True), ("::1", True), ("0.0.0.0", False)])
+def test_host_mode_port_on_loopback_is_rejected_for_every_client(address: str, is_rejected: bool) -> None:
+    port = parse_port(f"published=80,target=80,mode=host,address={address}", "--publish")
+    problems = Problems()
+    check_port_policies(problems, "port", port)
+    assert bool(problems.found) is is_rejected

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+from ipaddress import ip_address
 
 from swarmbus.kit.model.networking.ingress import ANY
 from swarmbus.kit.model.networking.port_policies import list_access_controls, parse_forward_auth
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import HttpConfig, PortConfig
 from swarmbus.kit.model.states import PublishMode
-from swarmbus.kit.model.validation.validate_ingress import check_hostname
+from swarmbus.kit.model.validation.validate_ingress import check_hostname, is_ip_address
 
 HEADER_RULES_BYTES_MAX = 16 << 10
 _HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")
@@ -28,7 +29,10 @@ _FORWARDING_HEADER = re.compile(
 def check_port_policies(problems: Problems, path: str, port: PortConfig) -> None:
     ingress, http = port.ingress, port.ingress.http
     if port.publish_mode is PublishMode.HOST:
-        for option in list_access_controls(ingress):
+        restrictions = list(list_access_controls(ingress))
+        if any(is_ip_address(each) and ip_address(each).is_loopback for each in ingress.addresses):
+            restrictions.append("a loopback address")
+        for option in restrictions:
             reason = f"cannot be combined with {option}, because host mode bypasses the gateways"
             problems.add(f"{path}.publish_mode", reason, port.publish_mode, "remove mode=host")
     if http is None:
