@@ -9,6 +9,7 @@ import pytest
 from tests.sim.test_release_verification import PORT, User, check, program
 
 DATA = {"volumes": {"data": None}}
+SLOW_UPDATE = {"deploy": {"replicas": 2, "update_config": {"order": "stop-first", "delay": "15s"}}}
 
 
 def database(version: int, **variables: object) -> dict[str, object]:
@@ -63,5 +64,64 @@ def test_path_to_verify_requires_port() -> None:
         assert "publishes no TCP port" in await user.deploy("", 2, web=program({"x-verify": "/healthz"}))
         assert not user.list_versions("web")
         await user.deploy(web=program({"x-verify": "/healthz"}, PORT), worker=program({"x-verify": {"stable": "1s"}}))
+
+    check(scenario)
+
+
+async def time_out_with_server_error(user: User) -> str:
+    await user.deploy(web=program(PORT, SLOW_UPDATE))
+    return await user.deploy("--timeout 8s", 6, web=program(PORT, SLOW_UPDATE, STATUS=500, V=2))
+
+
+async def stop_node_of_volume(user: User) -> dict[str, object]:
+    """Deploy a service with a volume, and turn its node off. Return the service's keys."""
+    node = user.cluster.world.workers[0]
+    keys = {"volumes": ["data:/data"], "deploy": {"placement": {"constraints": [f"node.id=={node.node_id}"]}}}
+    await user.deploy(file=DATA, web=program(keys))
+    node.power_off()
+    await asyncio.sleep(60)
+    return keys
+
+
+def test_version_that_timed_out_does_not_become_rollback_target() -> None:
+    async def scenario(user: User) -> None:
+        await time_out_with_server_error(user)
+        await asyncio.sleep(60)
+        await user.deploy(web=program(PORT, V=3))
+        assert "existing services" not in await user.run("stack history shop")
+        await user.run("stack rollback shop")
+        assert user.list_versions("web")[-1] == "1"
+
+    check(scenario)
+
+
+def test_manual_update_does_not_turn_config_of_failed_release_into_rollback_target() -> None:
+    async def scenario(user: User) -> None:
+        async def deploy(version: int, flags: str = "", code: int = 0) -> None:
+            file = {"configs": {f"v{version}": {"content": "text"}}}
+            web = program({"configs": [{"source": f"v{version}", "target": "/settings"}]}, SLOW_UPDATE)
+            await user.deploy(flags, code, file=file, web=web, worker=program())
+
+        await deploy(1)
+        await deploy(2, "--timeout 8s", 6)
+        await user.run("service update --env-add V=2 shop_worker")
+        await asyncio.sleep(30)
+        await deploy(3)
+        assert "existing services" not in await user.run("stack history shop")
+
+    check(scenario)
+
+
+@pytest.mark.parametrize("is_release", [True, False])
+def test_version_that_never_ran_does_not_become_rollback_target(is_release: bool) -> None:
+    async def scenario(user: User) -> None:
+        keys = await stop_node_of_volume(user)
+        if is_release:
+            await user.deploy("--timeout 20s", 6, file=DATA, web=program(keys, V=2))
+        else:
+            await user.run("service update --detach --env-add V=2 shop_web")
+        await asyncio.sleep(30)
+        await user.deploy("--timeout 20s", 6, file=DATA, web=program(keys, V=3))
+        assert "existing services" not in await user.run("stack history shop")
 
     check(scenario)

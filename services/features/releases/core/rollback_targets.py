@@ -27,8 +27,9 @@ from swarmbus.features.releases.records import (
     ReleaseRecord,
     ReleaseState,
     ReleaseStep,
+    is_same_deployment,
 )
-from swarmbus.kit.errors import Code, PermissionDenied, SwarmError
+from swarmbus.kit.errors import PermissionDenied, SwarmError
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ServiceId
@@ -53,8 +54,6 @@ from swarmbus.kit.state.transaction_checks import is_being_updated
 
 _ALLOCATED_PORTS_MAX: Final = 100
 _STABLE_S: Final = 60.0
-_UNFINISHED_CODES: Final = frozenset({Code.DEADLINE_EXCEEDED, Code.CONFLICT, Code.UNAUTHENTICATED})
-"""The errors that end a release without showing that its version is broken."""
 
 
 def list_stack_services(state: StoreState, stack: str) -> list[Service]:
@@ -127,20 +126,24 @@ def plan_baseline(
 
 
 def _find_unrecorded(state: StoreState, services: Iterable[Service], full: Sequence[ReleaseRecord]) -> list[Service]:
-    """Return the services that differ from the last release that worked, or none if one has a version that failed."""
+    """Return the services that differ from the last release that worked, or none if one has a version that failed.
+
+    That includes a release that timed out or was stopped, because running tasks don't show that its checks would pass.
+    """
     good = max((index for index, x in enumerate(full) if x.release.state is ReleaseState.SUCCEEDED), default=-1)
     specs = full[good].unpack_plan().specs if good >= 0 else {}
-    later = [(each, each.unpack_plan().specs) for each in full[good + 1 :]]
-    named = {*specs, *(name for _, tried in later for name in tried)}
-    changed = [
-        each
-        for each in services
-        if each.name in named and not (each.name in specs and _runs_same_code(specs[each.name], each.spec))
-        if not _is_migration(state, each)
-    ]
-    failed = [tried for record, tried in later if any(x.code not in _UNFINISHED_CODES for x in record.status.errors)]
-    has_failed = any(x.name in tried and _runs_same_code(tried[x.name], x.spec) for tried in failed for x in changed)
-    return [] if has_failed else changed
+    later = [(each, each.unpack_plan()) for each in full[good + 1 :]]
+    named = {*specs, *(name for _, plan in later for name in plan.specs)}
+    known = [each for each in services if each.name in named and not _is_migration(state, each)]
+    changed = [x for x in known if not (x.name in specs and _runs_same_code(specs[x.name], x.spec))]
+    # A failed release can also leave a service with its earlier code, but with other configs or ports.
+    edited = [x for x in known if x.name in specs and not is_same_deployment(specs[x.name], x.spec)]
+    for plan in (plan for record, plan in later if record.status.errors):
+        tried, updated = plan.specs, plan.changed
+        suspects = (*changed, *(each for each in edited if each.name in updated))
+        if any(each.name in tried and _runs_same_code(tried[each.name], each.spec) for each in suspects):
+            return []
+    return changed
 
 
 def _runs_same_code(one: ServiceSpec, other: ServiceSpec) -> bool:
@@ -154,7 +157,8 @@ def _is_working(state: StoreState, service: Service, now: float) -> bool:
     tasks = (each for each in state.tasks_of_service(service.id).values() if each.spec_version == service.spec_version)
     is_crashing = any(x.status.state is TaskState.FAILED and now - x.meta.updated_at < _STABLE_S for x in tasks)
     status = compute_service_status(state, service)
-    is_running = status.running >= status.desired or _get_completion(state, service) is not Completion.NEVER
+    has_replicas = status.running - status.unknown >= status.desired
+    is_running = has_replicas or _get_completion(state, service) is not Completion.NEVER
     return is_running and not is_crashing and not is_being_updated(service)
 
 
