@@ -125,3 +125,21 @@ def test_version_that_never_ran_does_not_become_rollback_target(is_release: bool
         assert "existing services" not in await user.run("stack history shop")
 
     check(scenario)
+
+
+def test_failed_release_reports_service_whose_node_is_down() -> None:
+    async def scenario(user: User) -> None:
+        keys = await stop_node_of_volume(user)
+        output = await user.deploy("--timeout 20s", 6, file=DATA, web=program(keys, V=2))
+        assert "these services are down: shop_web" in output
+
+    check(scenario)
+
+
+def test_release_that_timed_out_does_not_claim_that_its_services_work() -> None:
+    async def scenario(user: User) -> None:
+        output = await time_out_with_server_error(user)
+        assert "no service is down" not in output
+        assert "these services keep the changes of this deployment: shop_web" in output
+
+    check(scenario)

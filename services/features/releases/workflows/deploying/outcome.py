@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 
 from swarmbus.features.releases.core.remedies import suggest_rollback
@@ -10,8 +10,9 @@ from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import PlanAction, Release, ReleasePlan, ReleaseState, ReleaseStatus
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.control import Filters, TaskList
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -31,11 +32,12 @@ async def describe_failed_release(context: Context, plan: ReleasePlan, status: R
     if not services or status.state is ReleaseState.SUPERSEDED:
         return []
     listed = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(each.id for each in services)))
+    ready = {each.id for each in await context.client.nodes.list() if each.status.state is NodeState.READY}
     is_first = not any(step.old is not None for step in plan.all_steps)
     with suppress(Unimplemented):
         history = await context.client.releases.list(plan.stack)
         is_first = is_first or (bool(history) and not any(map(_has_worked, history)))
-    return list(_describe(plan, status, services, listed, is_first=is_first))
+    return list(_describe(plan, status, services, listed, ready, is_first=is_first))
 
 
 def _has_worked(release: Release) -> bool:
@@ -43,7 +45,13 @@ def _has_worked(release: Release) -> bool:
 
 
 def _describe(
-    plan: ReleasePlan, status: ReleaseStatus, services: Sequence[Service], listed: TaskList, *, is_first: bool
+    plan: ReleasePlan,
+    status: ReleaseStatus,
+    services: Sequence[Service],
+    listed: TaskList,
+    ready: Container[NodeId],
+    *,
+    is_first: bool,
 ) -> Iterator[str]:
     """Describe the stack. ``is_first`` is set if it has no version that worked."""
     lasting = {each.name: each for each in services if not _runs_to_completion(each, listed)}
@@ -53,17 +61,15 @@ def _describe(
     }
     broken = {each.service for each in status.errors if each.has_output}
     failing = (remaining | (plan.specs.keys() - {step.name for step in changed})) & broken
-    down = [name for name, each in lasting.items() if _is_down(each, listed, has_failed=name in failing)]
+    down = [name for name, each in lasting.items() if _is_down(each, listed, ready, has_failed=name in failing)]
     if sites := [name for name in down if lasting[name].spec.endpoint.ports]:
         yield f"the site is {'not up' if is_first else 'down'}: no working task of {', '.join(sites)}"
     if others := [name for name in down if name not in sites]:
         yield f"these services are down: {', '.join(others)}"
-    if lasting and not down and not is_first:
-        yield (
-            "no service is down"
-            if remaining or failing & lasting.keys()
-            else f"the previous version of {plan.stack} {'runs again' if changed and status.undone else 'is still running'}"
-        )
+    if not is_first and (kept := sorted(remaining.difference(down))):
+        yield f"these services keep the changes of this deployment: {', '.join(kept)}"
+    if lasting and not (down or is_first or remaining or failing & lasting.keys()):
+        yield f"the previous version of {plan.stack} {'runs again' if changed and status.undone else 'is still running'}"
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
     if is_first:
         if not plan.hint_scope.offered:
@@ -103,10 +109,10 @@ def _is_running(task: Task) -> bool:
     return task.status.state is task.desired_state is TaskState.RUNNING
 
 
-def _is_down(service: Service, listed: TaskList, *, has_failed: bool) -> bool:
+def _is_down(service: Service, listed: TaskList, ready: Container[NodeId], *, has_failed: bool) -> bool:
     """Return whether a service has no working task. A task of a version that failed doesn't count, although it may run."""
     if not is_long_running(service.spec) or is_asleep(service):
         return False
     templates = {each.version: each for each in listed.specs if each.service_id == service.id}
-    running = (each for each in listed.tasks if each.service_id == service.id and _is_running(each))
+    running = (x for x in listed.tasks if x.service_id == service.id and _is_running(x) and x.node_id in ready)
     return all(has_failed and is_task_up_to_date(each, service, templates.get(each.spec_version)) for each in running)
