@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.sim.test_release_verification import PORT, User, check, program
+from tests.sim.test_release_verification import JOB, PORT, User, check, program
 
 DATA = {"volumes": {"data": None}}
 SLOW_UPDATE = {"deploy": {"replicas": 2, "update_config": {"order": "stop-first", "delay": "15s"}}}
@@ -141,5 +141,17 @@ def test_release_that_timed_out_does_not_claim_that_its_services_work() -> None:
         output = await time_out_with_server_error(user)
         assert "no service is down" not in output
         assert "these services keep the changes of this deployment: shop_web" in output
+
+    check(scenario)
+
+
+def test_failed_release_job_names_new_services_that_started_before_it() -> None:
+    async def scenario(user: User) -> None:
+        job = program(JOB, image="scripted-job", RUN_S=6, EXIT=1)
+        output = await user.deploy("", 1, release=job, web=program(PORT), worker=program(image="scripted-job"))
+        assert "these new services are live: shop_web (port 8080)\n" in output
+        waits = {"depends_on": {"release": {"condition": "service_completed_successfully"}}}
+        await user.deploy("", 1, release=job, api=program(waits))
+        assert not user.list_versions("api")
 
     check(scenario)

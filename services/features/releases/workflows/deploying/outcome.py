@@ -66,7 +66,12 @@ def _describe(
         yield f"the site is {'not up' if is_first else 'down'}: no working task of {', '.join(sites)}"
     if others := [name for name in down if name not in sites]:
         yield f"these services are down: {', '.join(others)}"
-    if not is_first and (kept := sorted(remaining.difference(down))):
+    new = lasting.keys() if is_first else remaining & {step.name for step in changed if step.old is None}
+    served = {each.service_id for each in listed.tasks if _is_running(each) and each.node_id in ready}
+    live = sorted(name for name in new if name not in down and lasting[name].id in served)
+    if live:
+        yield f"these new services are live: {', '.join(_format_with_ports(lasting[name]) for name in live)}"
+    if not is_first and (kept := sorted(remaining.difference(down, live))):
         yield f"these services keep the changes of this deployment: {', '.join(kept)}"
     if lasting and not (down or is_first or remaining or failing & lasting.keys()):
         yield f"the previous version of {plan.stack} {'runs again' if changed and status.undone else 'is still running'}"
@@ -84,6 +89,11 @@ def _describe(
         and not plan.is_rollback
     ):
         yield f"to undo this deployment, run {suggest_rollback(plan.stack, is_app=plan.is_app)}"
+
+
+def _format_with_ports(service: Service) -> str:
+    ports = [f"port {each.published_port}" for each in service.endpoint.ports if each.published_port]
+    return f"{service.name} ({', '.join(dict.fromkeys(ports))})" if ports else service.name
 
 
 def _format_scale_hint(plan: ReleasePlan, names: Sequence[str]) -> str:
