@@ -31,6 +31,18 @@ from swarmbus.spec.text_files import read_user_file
 ItemT = TypeVar("ItemT")
 
 
+def check_port_removals(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> None:
+    """Reject a removal that matches only a published port, because that port would stay open."""
+    targets = {(port.target_port, port.protocol) for port in spec.endpoint.ports}
+    for removed in ErrorCollector().parse_each(parsing.port, flags.publish_rm, "--publish-rm"):
+        number = removed.published_port or removed.target_port
+        meant = next((port for port in spec.endpoint.ports if port.published_port == number), None)
+        if meant is not None and (removed.target_port, removed.protocol) not in targets:
+            suffix = "" if meant.protocol is Protocol.TCP else f"/{meant.protocol}"
+            hint = f"use --publish-rm {meant.target_port}{suffix}"
+            reading.add_error("--publish-rm", "takes the target port, not the published port", number, hint)
+
+
 def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> ServiceSpec:
     """Return the spec with the additions and removals from the flags applied."""
     ports = parsing.combine_listen_addresses(chain(*reading.parse_each(parsing.ports, flags.publish_add, "--publish")))

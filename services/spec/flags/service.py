@@ -29,7 +29,7 @@ from swarmbus.kit.model.syntax.scaling_syntax import (
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.spec.error_collector import ErrorCollector
-from swarmbus.spec.flags.lists import apply_list_flags
+from swarmbus.spec.flags.lists import apply_list_flags, check_port_removals
 from swarmbus.spec.flags.scalars import apply_scalar_flags
 from swarmbus.spec.flags.scaling import apply_autoscale_flags
 from swarmbus.spec.flags.swarm import ObjectIdsByName, apply_cluster_reference_flags
@@ -60,6 +60,7 @@ def apply_update_flags(
 ) -> ServiceSpec:
     """Return the spec with the ``service update`` flags applied. Raises InvalidArgument with all errors."""
     reading = ErrorCollector()
+    check_port_removals(reading, spec, flags)
     forced = replace(spec.task, force_update=spec.task.force_update + bool(flags.force))
     return _apply_service_flags(
         reading, replace(spec, mode=_apply_replica_flags(reading, spec.mode, flags), task=forced), flags, known

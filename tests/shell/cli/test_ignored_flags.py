@@ -241,6 +241,15 @@ def test_service_update_warns_about_ineffective_combination(arguments: str, warn
     assert "=secret" not in warnings
 
 
+@pytest.mark.parametrize(("value", "target"), [("8111", "80"), ("8111:81", "80"), ("5353", "53/udp")])
+def test_publish_rm_rejects_published_port_and_names_its_target(value: str, target: str) -> None:
+    old = create_spec("--publish=8111:80", "--publish=5353:53/udp")
+    with pytest.raises(InvalidArgument) as raised:
+        update_spec(old, f"--publish-rm={value}")
+    assert [each.hint for each in raised.value.details.problems] == [f"use --publish-rm {target}"]
+    assert len(update_spec(old, f"--publish-rm={target}")[0].endpoint.ports) == 1
+
+
 def test_env_add_changes_only_last_of_duplicate_entries_for_variable() -> None:
     old = create_spec()
     old = replace(old, task=replace(old.task, container=replace(old.task.container, env=("A=file", "B=1", "A=mine"))))
