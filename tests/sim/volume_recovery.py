@@ -22,10 +22,10 @@ from swarmbus.supervisor.shell.layout import Layout
 from tests.sim.native_tasks import NativeTasks
 from tests.sim.node import SimNode
 from tests.sim.promise import Broken
-from tests.sim.volume_workload import VolumeWorkload
+from tests.sim.volume_workload import ClusterBackup, VolumeWorkload
 
 RECOVERS = "every service runs after the documented remedies"
-HANDED_OVER = "a rejoined host gets back a volume that has no other copy"
+HANDED_OVER = "a host gets back a volume that has no other copy once all hosts have rejoined"
 CHECK_INTERVAL_S = 0.5
 REMEDY_DELAY_S = 20.0
 """How long the admin waits for the cluster to recover on its own."""
@@ -50,14 +50,34 @@ class ClusterRecovery:
         await asyncio.sleep(seconds * rng.uniform(0.15, 0.65))
         backup = workload.cluster_backups[-1] if rng.random() < 0.6 else rng.choice(workload.cluster_backups)
         is_old_format = rng.random() < 0.25
-        parts = _strip_volume_records(backup.parts) if is_old_format else backup.parts
+        is_complete = rng.random() < 0.5  # Pins are handed over only if all hosts rejoin with their IDs.
+        survivors = [
+            node
+            for node in world.nodes.values()
+            if is_complete or rng.random() < (0.5 if node.role is Role.MANAGER else 0.9)
+        ]
+        parts = await self.lose_managers(backup, survivors, is_old_format=is_old_format)
+        async with asyncio.TaskGroup() as group:
+            for node in survivors:
+                has_former_id = is_complete or rng.random() < 0.85  # An earlier release doesn't record the ID.
+                rejoin = self.rejoin(node, has_former_id=has_former_id, delay_s=rng.uniform(0.0, 25.0))
+                group.create_task(rejoin, name=f"rejoin {node.name}")
+            await asyncio.sleep(rng.choice((0.0, 0.0, 10.0, 26.0)))
+            while not await workload.run("cluster restore", lambda context: context.client.backups.restore(parts)):  # noqa: ASYNC110 - a retry
+                await asyncio.sleep(CHECK_INTERVAL_S)
+            if rng.random() < 0.7:
+                workload.start_users()
+
+    async def lose_managers(
+        self, backup: ClusterBackup, survivors: Sequence[SimNode], *, is_old_format: bool = False
+    ) -> tuple[BackupItem, ...]:
+        """Replace the cluster with an empty one, and return the backup to restore there."""
+        workload, world = self._workload, self._world
         changed = [name for name, at in workload.data.pin_changed_at.items() if at >= backup.started_at]
         workload.unchanged_volumes = set() if is_old_format else set(workload.volumes) - set(changed)
+        workload.backed_up_nodes = backup.nodes
         workload.done["backup predates a pin"] += bool(changed)
         workload.done["backup of earlier release"] += is_old_format
-        survivors = [
-            node for node in world.nodes.values() if rng.random() < (0.5 if node.role is Role.MANAGER else 0.9)
-        ]
         world.trace.note("fault", f"all managers are lost; backup of {backup.started_at:.1f}, old: {is_old_format}")
         workload.data.lose_cluster()
         first = world.replace_cluster(workload.create_checkers())
@@ -69,16 +89,9 @@ class ClusterRecovery:
         await workload.stop_users()
         while world.reference.state.cluster is None:  # noqa: ASYNC110 - polling is free in virtual time
             await asyncio.sleep(CHECK_INTERVAL_S)
-        async with asyncio.TaskGroup() as group:
-            for node in survivors:
-                group.create_task(self._rejoin(node, rng.uniform(0.0, 25.0)), name=f"rejoin {node.name}")
-            await asyncio.sleep(rng.choice((0.0, 0.0, 10.0, 26.0)))
-            while not await workload.run("cluster restore", lambda context: context.client.backups.restore(parts)):  # noqa: ASYNC110 - a retry
-                await asyncio.sleep(CHECK_INTERVAL_S)
-            if rng.random() < 0.7:
-                workload.start_users()
+        return _strip_volume_records(backup.parts) if is_old_format else backup.parts
 
-    async def _rejoin(self, old: SimNode, delay_s: float) -> None:
+    async def rejoin(self, old: SimNode, *, has_former_id: bool, delay_s: float = 0.0) -> None:
         """Run ``supervisor leave --force`` on a host, and join it to the new cluster."""
         await asyncio.sleep(delay_s)
         host, workload = old.native, self._workload
@@ -89,7 +102,6 @@ class ClusterRecovery:
             await asyncio.sleep(CHECK_INTERVAL_S)
         host.kill_all()
         host.processes.clear()
-        has_former_id = self._rng.random() < 0.85  # An earlier release doesn't record the ID.
         Layout(old.directory).remove_node_state(old.node_id if has_former_id else None)
         node = host.node = self._world.add_node(Role.WORKER)
         node.directory, node.native, node.clock = old.directory, host, old.clock
@@ -208,7 +220,9 @@ class VolumeRepair:
             return
         nodes = workload.list_nodes()
         hosts = [node.native for node in nodes if node.native and (node.native.volumes / volume).exists()]
-        if pin and volume in workload.unchanged_volumes and hosts == [workload.rejoined.get(pin.node_id)]:
+        # The cluster can't rule out a newer copy on a host that is lost, or that can't prove which node it was.
+        is_known = volume in workload.unchanged_volumes and workload.backed_up_nodes <= workload.rejoined.keys()
+        if pin and is_known and hosts == [workload.rejoined.get(pin.node_id)]:
             raise Broken(HANDED_OVER, f"{volume} is still pinned to the former node of {hosts[0]}")
         workload.done["remedy needed"] += 1
         if current := [host for host in hosts if data.has_all_rows(host, volume)]:

@@ -78,6 +78,7 @@ LAYOUTS = (
 class ClusterBackup(NamedTuple):
     parts: tuple[BackupItem, ...]
     started_at: float
+    nodes: frozenset[NodeId]
 
 
 class _ConfirmingContext(Context):
@@ -99,6 +100,8 @@ class VolumeWorkload:
         self.cluster_backups: list[ClusterBackup] = []
         self.unchanged_volumes: set[str] = set()
         """The volumes whose pin in the restored backup was still current when the managers were lost."""
+        self.backed_up_nodes: frozenset[NodeId] = frozenset()
+        """The nodes in the restored backup."""
         self.rejoined: dict[NodeId, NativeTasks] = {}
         """The hosts that rejoined with their former node ID, by that ID."""
         self.programs = VolumePrograms(self.data)
@@ -152,7 +155,8 @@ class VolumeWorkload:
     async def stop_users(self) -> None:
         for user in self._users:
             user.cancel()
-        await asyncio.wait(self._users)
+        if self._users:
+            await asyncio.wait(self._users)
 
     async def _run_user(self, rng: random.Random) -> None:
         acts: dict[Callable[[random.Random], Awaitable[object]], float] = {
@@ -255,8 +259,8 @@ class VolumeWorkload:
         return await self.run("restart", lambda context: context.client.services.update(service, force_update), service)
 
     async def _back_up_cluster(self, context: Context) -> None:
-        started_at = self.world.loop.time()
-        self.cluster_backups.append(ClusterBackup(await context.client.backups.read(), started_at))
+        started_at, nodes = self.world.loop.time(), frozenset(self.world.reference.state.nodes)
+        self.cluster_backups.append(ClusterBackup(await context.client.backups.read(), started_at, nodes))
 
     # -- random actions
 

@@ -1,11 +1,8 @@
 """Checks that services run on their real data, by comparing the rows in each copy with the rows that were acknowledged.
 
 The checker doesn't use the leader's rules for choosing a copy. It reads the store only to learn when an admin's
-decision took effect. Acknowledged rows stop counting in these cases:
-
-- An admin discards them, with a restore, ``volume pin``, ``volume rm --force``, or ``node rm --force``.
-- A restored cluster pins the copy of a host that was down when its volume was replaced, and no node has reported the
-  current copy. docs/troubleshooting/disaster-recovery.md describes this limit.
+decision took effect. Acknowledged rows stop counting only when an admin discards them, with a restore,
+``volume pin``, ``volume rm --force``, or ``node rm --force``.
 """
 
 from __future__ import annotations
@@ -15,16 +12,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from swarmbus.agent.core.volume_inventory import LocalVolumeRecord
 from swarmbus.agent.drivers.api import TaskBundle
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import LocalVolume, Node, Service
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL, find_unapplied_restore
-from swarmbus.kit.runtime.host.former_node_ids import VOLUME_RECORDS
 from swarmbus.kit.state.state import StoreState
 from tests.sim.native_tasks import NativeTasks
 from tests.sim.promise import Broken, Checker
@@ -84,11 +77,6 @@ class VolumeData(Checker):
         self.pin_changed_at: dict[str, float] = {}
         self.requests: Counter[tuple[str, str, NodeId]] = Counter()
         """The (command, volume, node) of each admin command that may still take effect."""
-        self.unpinned_at: dict[tuple[NativeTasks, str], float] = {}
-        """When each copy last lost its pin."""
-        self._uninformed: set[tuple[NativeTasks, str]] = set()
-        """The copies whose hosts may not have learned that they are outdated, when the managers were lost."""
-        self._informed: set[tuple[NativeTasks, str]] = set()
         self._writers: list[Writer] = []
         self._overtaken: dict[tuple[TaskId, str], float] = {}
         """When an admin chose other data, for each task and volume that was already allowed to start on its node."""
@@ -151,11 +139,6 @@ class VolumeData(Checker):
 
     def lose_cluster(self) -> None:
         """Record that all managers are lost."""
-        for host, volume in self.unpinned_at.keys() - self._informed:
-            path = host.volumes.with_name(VOLUME_RECORDS)
-            records = msgspec.json.decode(path.read_bytes(), type=list[LocalVolumeRecord]) if path.exists() else []
-            if not any(each.held.name == volume and each.is_superseded for each in records):
-                self._uninformed.add((host, volume))
         self.pins, self._restores = {}, {}
 
     def committed(self, commit: Commit) -> None:
@@ -164,7 +147,7 @@ class VolumeData(Checker):
         if any(isinstance(event.object, LocalVolume) for event in commit.events):
             self.pins = {each.name: each for each in commit.state.local_volumes.values() if each.kept}
             for volume in self.acknowledged:
-                self._follow_pin(commit.state, volume, before)
+                self._follow_pin(volume, before)
         for event in commit.events:
             if isinstance(event.object, Service):
                 self._follow_restore(event.object, is_removed=event.new is None)
@@ -179,7 +162,7 @@ class VolumeData(Checker):
             if is_usable and pin is not None and pin.node_id == restore.replaces and not pin.missing:
                 restore.returned = f"its node was usable at version {commit.version}"
 
-    def _follow_pin(self, state: StoreState, volume: str, before: dict[str, LocalVolume]) -> None:
+    def _follow_pin(self, volume: str, before: dict[str, LocalVolume]) -> None:
         old, new = before.get(volume), self.pins.get(volume)
         if (old and old.node_id) == (new and new.node_id):
             return
@@ -188,9 +171,6 @@ class VolumeData(Checker):
             "checker", f"pin of {volume}: {old and (source or old.node_id)} to {new and (target or new.node_id)}"
         )
         self.pin_changed_at[volume] = self._world.loop.time()
-        if source is not None:
-            self.unpinned_at[source, volume] = self._world.loop.time()
-            self._informed.discard((source, volume))
         if new is None:
             if old is not None and self.requests["volume rm", volume, old.node_id]:
                 self._choose_data(volume, None, "volume rm --force")
@@ -201,15 +181,6 @@ class VolumeData(Checker):
             self._check_group(volume, before)
         elif target is not None and old is not None and source is None:
             self._done["pin handed over"] += 1
-            copies = (each for each in state.local_volumes.values() if each.name == volume and each.moved_to is None)
-            is_reported = any(
-                (host := self.find_host(each.node_id)) and self.has_all_rows(host, volume) for each in copies
-            )
-            if (target, volume) in self._uninformed and not is_reported and not self.has_all_rows(target, volume):
-                self._choose_data(volume, target, "documented limit")
-        if target is not None:
-            self._uninformed.discard((target, volume))
-            self.unpinned_at.pop((target, volume), None)
 
     def _check_group(self, volume: str, before: dict[str, LocalVolume]) -> None:
         for group in (group for group in self._groups if volume in group):
@@ -254,9 +225,6 @@ class VolumeData(Checker):
         """Check what must happen soon if there are no faults."""
         state = world.reference.state
         self._track_connections(state)
-        for (host, volume), since in self.unpinned_at.items():
-            if volume in self.pins and self._has_settled(host, max(since, self.pin_changed_at[volume])):
-                self._informed.add((host, volume))
         for writer in self.list_writers():
             pin = self.pins.get(writer.volume)
             is_elsewhere = pin is not None and pin.node_id != writer.host.node.node_id

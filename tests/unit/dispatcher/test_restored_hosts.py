@@ -114,3 +114,26 @@ def test_replica_that_is_newer_than_backup_waits_for_its_volume():
     assert fresh.nodes_of() == set()
     fresh.join_last(old, "n1")
     assert {x.slot: x.node_id for x in fresh.running("db")} == {x.slot: f"new-{x.node_id}" for x in old.running("db")}
+
+
+@pytest.mark.parametrize("then", ["last host rejoins", "pin", "restore"])
+def test_volume_waits_for_last_host_or_user_after_its_host_canceled_restore(then):
+    old, node = a_database()
+    (second, last), fresh = other_nodes(node), NewCluster()
+    fresh.restore(back_up(old))
+    fresh.join(old, second)
+    start_restore(fresh, node, "manager")
+    chosen = fresh.join(old, node)
+    fresh.advance_time(600)
+    assert fresh.state.find_service_by_name("restore") is None
+    assert fresh.nodes_of() == set()
+    assert f"swarmctl volume pin data {chosen}" in only_finding(fresh, "db").remedy
+    if then == "last host rejoins":
+        fresh.join(old, last)
+    elif then == "pin":
+        pin(fresh, chosen)
+    else:
+        chosen = "manager"
+        complete(fresh, start_restore(fresh, node, chosen))
+    fresh.advance_time(60)
+    assert [task.node_id for task in fresh.running("db")] == [chosen]
