@@ -65,6 +65,16 @@ CASES = {
         "alter function step security definer",
         "select wipe(*)",
     ),
+    "new aggregate": (
+        f"create function step(int) returns int security definer {BODY}; "
+        "create aggregate wipe(*) (sfunc = step, stype = int, initcond = 0)",
+        "select wipe(*)",
+    ),
+    "routine": (f"create {WIPE}; grant all on routine wipe to public", "select wipe()"),
+    "function in schema": (
+        f"create {WIPE}; create schema f grant all on function public.wipe to public",
+        "select wipe()",
+    ),
     "table": ("grant all on t to public", "delete from t"),
     "column": ("grant update (id) on t to public", "update t set id = 2"),
     "rule": (
@@ -101,12 +111,58 @@ def test_revocation_from_public_applies_to_other_roles(server: DatabaseServer, w
     assert not is_denied(server, "select wipe()", writer)
 
 
+def test_reader_runs_no_ddl_despite_grants(server: DatabaseServer, reader: dict[str, str]) -> None:
+    server.query("grant all on schema public to analyst; grant temp on database app to analyst")
+    assert is_denied(server, "create table u ()", reader)
+    assert is_denied(server, "create temp table u ()", reader)
+    server.query("revoke temp on database app from analyst")
+
+
 def test_reader_calls_function_that_has_its_own_privileges(server: DatabaseServer, reader: dict[str, str]) -> None:
     server.query(
         "create function f() returns int security definer return 1; alter function f security invoker; "
         "create extension pg_trgm"
     )
     assert server.query("select f(), similarity('a', 'a')", **reader) == "1|1"
+
+
+@pytest.mark.parametrize(
+    ("command", "scans"),
+    [
+        ("create extension btree_gist", 1),
+        (f"create {WIPE}", 0),
+        ("grant all on all routines in schema public to app", 0),
+    ],
+    ids=["extension", "function", "grant"],
+)
+def test_command_scans_columns_at_most_once(server: DatabaseServer, command: str, scans: int) -> None:
+    count = "select pg_stat_get_xact_numscans('pg_attribute'::regclass)"
+    before, after = server.query(f"begin; {count}; {command}; {count}; rollback").split()
+    assert int(after) - int(before) == scans
+
+
+def test_migration_keeps_its_triggers_after_move(server: DatabaseServer) -> None:
+    assert server.query(f"begin; create {WIPE}; show session_replication_role; commit") == "origin"
+
+
+def test_reader_cannot_write_through_extension(
+    server: DatabaseServer, reader: dict[str, str], writer: dict[str, str]
+) -> None:
+    directory = server.directory / "extension"
+    directory.mkdir()
+    (directory / "wiper.control").write_text("default_version = '1'")
+    (directory / "wiper--1.sql").write_text(f"create {WIPE}; grant all on t to public;")
+    (directory / "wiper--1--2.sql").write_text(
+        f"revoke all on function wipe from public; create procedure later() security definer {BODY};"
+    )
+    path = f"set extension_control_path = '{server.directory}'"
+    server.query_as_superuser(f"{path}; create extension wiper")
+    assert is_denied(server, "select wipe()", reader)
+    assert is_denied(server, "delete from t", reader)
+    assert server.query("select wipe()", **writer) == "1"
+    server.query_as_superuser(f"{path}; alter extension wiper update to '2'")
+    assert is_denied(server, "call later()", reader)
+    assert is_denied(server, "select wipe()", writer)
 
 
 def test_application_restores_its_own_dump(
