@@ -92,7 +92,8 @@ def _describe(
 
 
 def _format_with_ports(service: Service) -> str:
-    ports = [f"port {each.published_port}" for each in service.endpoint.ports if each.published_port]
+    allocated = () if service.endpoint is None else service.endpoint.ports
+    ports = [f"port {each.published_port}" for each in allocated if each.published_port]
     return f"{service.name} ({', '.join(dict.fromkeys(ports))})" if ports else service.name
 
 
