@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
 from swarmbus.dispatcher.core.allocator.volume_driver_steps import (
     Attach,
     Create,
@@ -101,6 +102,20 @@ def test_failing_service_issue_has_start_time_and_failed_task() -> None:
     assert "`swarmctl logs --tail 50 web`" in issue.remedy
     swarm.advance_time(60)
     assert issues(swarm) == (), "no log lines are expected once the task runs again"
+
+
+@pytest.mark.parametrize("node", ["", "other"])
+def test_issue_of_missing_bind_source_ends_when_task_runs(node: str) -> None:
+    swarm = MemorySwarm(1)
+    swarm.create_service(a_service_spec(replicas=1, restart=RestartPolicy(delay_s=5)))
+    swarm.settle()
+    for _ in range(4):
+        swarm.end_task(swarm.running()[0], TaskState.REJECTED, error=str(build_missing_directory_error("/data", node)))
+        swarm.advance_time(2)
+        assert "/data" in only_issue(swarm).remedy
+        swarm.advance_time(4)
+    swarm.advance_time(1)
+    assert (len(swarm.running()), issues(swarm)) == (1, ())
 
 
 @pytest.mark.parametrize("state", [TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING])

@@ -79,6 +79,7 @@ from swarmbus.kit.model.status.health_summary import (
     format_count,
     get_slot_key,
     get_task_failure_reason,
+    has_regained_directory,
     latest_errors_by_slot,
     should_task_run,
 )
@@ -321,6 +322,8 @@ def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
         before = list_predecessors(context.view, task) if task.attempt >= CRASH_LOOP_FAILURES_MIN else []
         causes = latest_errors_by_slot(before, partial(has_exited_as_planned, service)).get(get_slot_key(task), ())
         if not causes or not all(each.text for each in causes[:CRASH_LOOP_FAILURES_MIN]):
+            continue
+        if has_regained_directory(task, causes):
             continue
         ran_s = context.now - (task.status.applied_at or task.status.timestamp)
         is_recent = ran_s / 2 <= before[0].status.ran_s < RECOVERED_S or _is_in_slow_crash_loop(context, task)

@@ -33,6 +33,7 @@ A running node that can reach a manager renews its certificate before this point
 SAME_CAUSE_MIN = 3
 """If this many retained tasks failed for one reason, the pruned tasks before them are assumed to share it."""
 _FAILURE_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED, TaskState.ORPHANED})
+_DIRECTORY_CODES = frozenset({ReasonCode.DIRECTORY_LOST, ReasonCode.DIRECTORY_MISSING})
 _FAILED_UPDATES = {
     UpdateState.PAUSED: "update paused",
     UpdateState.ROLLBACK_STARTED: "update rolled back",
@@ -113,14 +114,20 @@ def has_recently_restarted(task: Task, now: float) -> bool:
     return task.status.state is TaskState.RUNNING and task.attempt > 0 and now - since < STEADY_S
 
 
+def has_regained_directory(task: Task, causes: Sequence[ExitCause]) -> bool:
+    """Return whether a task runs after its predecessor lacked a bind source, which doesn't suggest a crash loop."""
+    return task.status.state is TaskState.RUNNING and bool(causes) and causes[0].code in _DIRECTORY_CODES
+
+
 def get_task_failure_reason(task: Task, errors: Mapping[SlotKey, Sequence[ExitCause]], now: float) -> str:
     """Return a task's own error, or the error of the failed tasks that it replaces."""
     state, reason = task.status.state, get_status_reason(task.status)
     own = describe_reason(reason) if task.status.error or state < TaskState.ASSIGNED else ""
     if own and (state < TaskState.ASSIGNED or reason.code is ReasonCode.VOLUME_IN_USE):
         return own
-    if state < TaskState.RUNNING or has_recently_restarted(task, now):
-        return describe_failure_streak(task.attempt, errors.get(get_slot_key(task), ())) or own
+    causes = errors.get(get_slot_key(task), ())
+    if state < TaskState.RUNNING or (has_recently_restarted(task, now) and not has_regained_directory(task, causes)):
+        return describe_failure_streak(task.attempt, causes) or own
     return own
 
 
