@@ -38,6 +38,7 @@ NEWER_VALUES = VALUES_OF_0_4_0 | {
     "commit_path": "web",
     "is_dirty": True,
     "notices": (1,),
+    "drops_protections": True,
 }
 ESSENTIAL_VALUES = {"variables": VariableChanges(values={"A": "1"}), "sharing": Sharing()}
 """A release that omitted one of these would report a change that it didn't make."""
