@@ -56,7 +56,8 @@ DECLARED_FIELDS: Mapping[type[Struct], str] = {
     specs.EndpointSpec: "mode ports",
     specs.PortConfig: "name protocol target_port published_port publish_mode ingress",
     specs.IngressConfig: """algorithm weight_label local_first slow_start_s drain_s idle_timeout_s connections_max
-        addresses nodes proxy_from proxy_to transparent http tls_secret plane sni tls_auto allow slot task_socket""",
+        addresses nodes proxy_from proxy_to transparent http tls_secret plane sni tls_auto allow slot task_socket
+        public""",
     specs.HttpConfig: """head_bytes_max head_timeout_s hosts paths body_bytes_max hsts_s rate_per_s rate_burst
         answer_timeout_s access_log upgrades trusted_proxies http2 h2c compress redirect_from request_headers
         response_headers strip_prefix basic_auth_secret forward_auth forward_auth_headers error_page_config maintenance
