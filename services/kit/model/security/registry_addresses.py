@@ -18,6 +18,7 @@ _LOCAL_NETWORKS: Final = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "fe80::/
 _IPV4_PREFIXES: Final = ("::/96", "::ffff:0:0/96", "64:ff9b::/96")
 """The IPv6 networks whose addresses end in an IPv4 address. The first includes ``::`` and ``::1``."""
 _NUMBER: Final = r"(?:0x[0-9a-f]{1,63}|0[0-7]{0,63}|[1-9][0-9]{0,9})"
+_DOTTED_NUMBERS: Final = re.compile(rf"{_NUMBER}(\.{_NUMBER}){{0,3}}")
 
 
 def split_registry(image: str) -> tuple[str, str]:
@@ -50,7 +51,7 @@ def may_resolve_locally(image: str) -> bool:
 def _parse_address(host: str) -> IPv4Address | IPv6Address | None:
     """Parse an address as ``getaddrinfo`` does, which also accepts forms such as 127.1, 0177.0.0.1, and 0x7f000001."""
     with suppress(ValueError):
-        if not re.fullmatch(rf"{_NUMBER}(\.{_NUMBER}){{0,3}}", host):
+        if not _DOTTED_NUMBERS.fullmatch(host):
             return ip_address(host)
         *first, last = (int(x, 16 if x.startswith("0x") else 8 if x.startswith("0") else 10) for x in host.split("."))
         with suppress(OverflowError):
