@@ -31,6 +31,8 @@ HARMLESS = {
     # 0.1.0 never read this variable. It only removed it from the environment of its child processes.
     "variable SWARMBUS_SETTINGS_FILE: removed",
 }
+ANNOUNCED = {"swarmctl stack deploy --keep-order: removed", "swarmctl stack rollback --keep-order: removed"}
+"""The deliberate breaks, each of which has an upgrade step in the changelog."""
 
 
 @pytest.fixture(scope="module", params=RELEASED_COMMITS)
@@ -59,7 +61,7 @@ def list_metrics(source: Path) -> set[tuple[str, str, str]]:
 
 
 def test_interfaces_of_released_version_still_exist(released: Path, current: Entry) -> None:
-    assert sorted(SurfaceComparison(describe(released), current).find_breaks() - HARMLESS) == []
+    assert sorted(SurfaceComparison(describe(released), current).find_breaks() - HARMLESS - ANNOUNCED) == []
 
 
 def test_metrics_of_released_version_keep_their_types_and_labels(released: Path) -> None:
