@@ -30,7 +30,7 @@ CHECKED_TASKS_MAX = 10
 
 
 class CheckOutcome(IntEnum):
-    """What a check shows about a canary. Among several outcomes, the highest decides."""
+    """The outcome of a canary's check. Among several outcomes, the highest decides."""
 
     SKIPPED = 0
     PASSED = 1

@@ -55,7 +55,7 @@ def find_quorum_issues(context: IssueContext) -> Iterator[Issue]:
 
 
 def find_former_manager_issues(context: IssueContext) -> Iterator[Issue]:
-    """Yield the managers that a forced new cluster dropped. One that is down already has an issue."""
+    """Yield the managers that a forced new cluster dropped. A node that is down already has an issue."""
     for node_id in () if context.raft is None else context.raft.former_managers:
         node = context.state.nodes.get(node_id)
         if node is None or node.spec.desired_role is not Role.MANAGER or node.status.state is not NodeState.READY:

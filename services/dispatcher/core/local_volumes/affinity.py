@@ -105,7 +105,7 @@ def is_volume_unpinned(view: StoreView, spec: ServiceSpec, mounted: DataMount) -
 
 
 def spreads_replicas(spec: ServiceSpec) -> bool:
-    """Return whether a service's placement asks for its tasks to run on several nodes."""
+    """Return whether a service's placement distributes its tasks over several nodes."""
     placement, count = spec.task.placement, max_concurrent_tasks(spec)
     avoids_itself = spec.annotations.name.lower() in map(str.lower, placement.anti_affinity)
     return count > 1 and (avoids_itself or bool(placement.preferences) or 0 < placement.max_replicas < count)
@@ -122,7 +122,7 @@ def can_overlap_on_volumes(view: StoreView, service: Service, slot: SlotKey) -> 
     """Return whether a slot's volumes let its new task start before the old one stops.
 
     Both would run on the volumes' node. That adds no new kind of writer if replicas already share the volumes, but the
-    node must have room: otherwise, each task would wait for the other.
+    node must have capacity: otherwise, each task would wait for the other.
     """
     spec = service.spec
     if isinstance(slot, str) or not is_tied_to_volume(view, service, slot, spec):

@@ -39,7 +39,7 @@ _WRITE: Final = re.compile(rb"\b(ALL|INSERT|UPDATE|DELETE)\b")
 
 
 def restore_public_grant(statement: Statement) -> Statement:
-    """Return an export's statement with PUBLIC in place of the group that has replaced it."""
+    """Return an export's statement with PUBLIC instead of the group that has replaced it."""
     suffix = f" TO {PUBLIC_GROUP};".encode()
     if statement.kind is Kind.PRIVILEGE and statement.text.endswith(suffix):
         return statement._replace(text=statement.text.removesuffix(suffix) + b" TO PUBLIC;")
