@@ -20,7 +20,7 @@ from swarmbus.cli.subcommands.backup import COMMANDS, PASSPHRASE_VARIABLE
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
-from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Network, Node, NodeDescription, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import (
@@ -99,14 +99,15 @@ async def fill(swarm: DispatcherHarness, context: Context) -> None:
 
 
 def comparable_objects(state: StoreState) -> dict[str, object]:
-    """Return the objects that must be equal in both clusters."""
-    return {
+    """Return the objects that must be equal in both clusters. Only a restored one has a record of absent hosts."""
+    objects = {
         **{service.id: (service.spec, service.previous_spec) for service in state.services.values()},
         **{secret.id: (secret.spec, secret.number, secret.superseded_by) for secret in state.secrets.values()},
         **{config.id: (config.spec, config.number, config.superseded_by) for config in state.configs.values()},
         **{extension.id: extension.spec for extension in state.extensions.values()},
         **{resource.id: resource.spec for resource in state.resources.values()},
     }
+    return {key: value for key, value in objects.items() if not key.startswith(RESTORED_HOSTS_KIND)}
 
 
 async def write_backup(tmp_path: Path) -> tuple[Path, dict[str, object], str]:
