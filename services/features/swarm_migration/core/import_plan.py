@@ -34,6 +34,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.workloads.constraints import selects_nodes
 from swarmbus.kit.state.view import StoreView
 from swarmbus.spec.differences import find_differences
 
@@ -156,6 +157,9 @@ def _plan_service_import(
     joined = {node.description.hostname for node in view.nodes.values()}
     if hosts - joined and not is_global(spec):
         return step.block(Obstacle(f"its data is on host {min(hosts - joined)}, which has not joined this cluster"))
+    if not (hosts or is_global(spec) or selects_nodes(spec.task.placement.constraints)) and len(joined) > 1:
+        command = f"docker service update --constraint-add node.hostname==HOST {service.name}"
+        return step.block(Obstacle(f"Docker Swarm has no task that shows which host has its data; run `{command}`"))
     step = replace(step, waits_for_docker=any(task.is_active for task in tasks))
     return restrict_to_hosts(step, hosts, joined)
 
