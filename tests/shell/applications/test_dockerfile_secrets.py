@@ -12,6 +12,7 @@ import pytest
 
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cluster_builds.dockerfile import client
+from swarmbus.features.applications.cluster_builds.dockerfile.context_files import scan_context
 from swarmbus.kit.errors import FailedPrecondition
 from tests.shell.applications.test_app_variables import server  # noqa: F401
 from tests.support.inputs.source_apps import write_files
@@ -74,3 +75,17 @@ def test_builder_that_skips_own_ignore_file_gets_no_secret(tmp_path: Path, monke
     monkeypatch.chdir(app)
     assert main(["stack", "deploy", "--build", "local", "-c", "stack.yaml", "shop"]) != 0
     assert set(listing.read_text().split()) & {".env", "api/run"} == {"api/run"}
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_secret"),
+    [
+        ("extraheader = AUTHORIZATION: basic abc", True),
+        ("url = https://ci:abc@example.org/shop.git", True),
+        ("url = https://ghp_abc@example.org/shop.git", True),
+        ("url = ssh://git@example.org:22/shop.git", False),
+    ],
+)
+def test_dockerfile_gets_git_config_only_without_credentials(tmp_path: Path, setting: str, is_secret: bool) -> None:
+    app = write_files(tmp_path / "shop", {"Dockerfile": "FROM scratch", ".git/config": f"[remote]\n\t{setting}\n"})
+    assert (".git/config" in scan_context(app, app / "Dockerfile").files) is not is_secret

@@ -45,6 +45,13 @@ _PASSWORDS: Final = (
         re.compile(rb'"auths?"\s*:\s*[{"][^}]*"auth"\s*:\s*"[^"]'),
     ),
     (re.compile(r"kubeconfig.*|config"), re.compile(rb"(?m)^\s*(client-key-data|token):\s*\S")),
+    # CI systems leave their token in Git's configuration.
+    (
+        re.compile("config"),
+        re.compile(
+            rb"(?im)^\s*(extraheader\s*=\s*authorization:|(push)?url\s*=\s*https?://([^\s/:]+:|gh\w+_)[^\s/]+@)"
+        ),
+    ),
 )
 """Pairs of patterns: the name of a tool's configuration file, and a secret in that file.
 
