@@ -201,7 +201,7 @@ def test_docker_swarm_socket_is_not_listed_as_cluster(tmp_path: Path) -> None:
 
 
 def serve_admin_only_service(monkeypatch: pytest.MonkeyPatch, **used: Any) -> None:
-    mounts = [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]
+    mounts = [{"Type": "bind", "Source": "/srv", "Target": "/srv", "ReadOnly": True}]
     web = service("web", Mounts=mounts, **used)
     web["Spec"]["Mode"] = {"Replicated": {"Replicas": 0}}  # The fake manager has no tasks.
     monkeypatch.setitem(DOCKER_OBJECTS, "services", [web])
