@@ -137,3 +137,10 @@ def test_volume_waits_for_last_host_or_user_after_its_host_canceled_restore(then
         complete(fresh, start_restore(fresh, node, chosen))
     fresh.advance_time(60)
     assert [task.node_id for task in fresh.running("db")] == [chosen]
+
+
+def test_volume_that_is_named_after_new_node_waits_for_no_host():
+    _, fresh = restore_older_backup()
+    fresh.create_service(with_volume("store", source="backups-manager"))
+    fresh.advance_time(30)
+    assert (fresh.nodes_of(), fresh.nodes_of("store")) == (set(), {"manager"})

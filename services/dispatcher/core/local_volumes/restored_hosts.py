@@ -19,7 +19,8 @@ from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Extension, Node, Object, Resource
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.objects_part import get_data_store_name
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, list_volume_sources
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
 
@@ -81,9 +82,21 @@ def has_host_rejoined(view: StoreView, former_id: NodeId) -> bool:
 def list_awaited_hosts(view: StoreView, key: VolumeKey) -> list[Node]:
     """Return the former nodes that a volume without a pin waits for. It may have been created there after the backup."""
     record = _RECORDS.read(view, _KEY)
-    if record is None or key in record.abandoned:
+    if record is None or key in record.abandoned or _has_generated_name(view, key):
         return []
     return [view.nodes[each] for each in record.absent if each in view.nodes]
+
+
+def _has_generated_name(view: StoreView, key: VolumeKey) -> bool:
+    """Return whether a volume is named after a new node, or belongs to a data store, which has a random part in it.
+
+    No former host can have such a volume without a pin, and the replacement of a lost database must not wait for one.
+    """
+    node = view.nodes.get(NodeId(key.name.rpartition("-")[2]))
+    if node is not None and node.backed_up_at is None:
+        return True
+    stores = (each.spec for each in view.services.values() if get_data_store_name(each.spec.annotations))
+    return any(key.name in list_volume_sources(spec.task) for spec in stores)
 
 
 def describe_host_wait(key: VolumeKey) -> str:
