@@ -66,8 +66,8 @@ async def apply_service_import(
                 created.append(step)
     if blocked := [step.name for step in plan.steps if step.is_blocked and step.kind is Kind.SERVICE]:
         observer.on_problem(f"not imported: {', '.join(blocked)}", "fix the problems above, and import again")
-    waiting = [step.name for step in created if step.waits_for_docker]
-    for step in (each for each in created if each.waits_for_docker):
+    waiting = [step for step in created if step.waits_for_docker]
+    for step in waiting:
         name = step.name
         stop = f"rm {name}" if step.get_service().replicas is None else f"scale {name}=0"
         observer.on_problem(
