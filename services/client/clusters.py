@@ -143,12 +143,12 @@ class Clusters:
         def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
             root, ca = cluster.root_ca, cluster.spec.ca
             # Drop the signers that only the rotation needed. A root whose key is in the cluster needs none.
-            kept = tuple(each for each in ca.external_cas if root.intermediates and each.serves_root(root.ca_cert))
-            aborted = replace(ca, signing_ca_cert=root.ca_cert, signing_ca_key=b"", external_cas=kept)
+            signers = tuple(each for each in ca.external_cas if root.intermediates and each.serves_root(root.ca_cert))
+            aborted = replace(ca, signing_ca_cert=root.ca_cert, signing_ca_key=b"", external_cas=signers)
             return control.UpdateClusterRequest(
                 version=cluster.meta.version,
                 spec=replace(cluster.spec, ca=aborted),
-                remove_external_ca=bool(ca.external_cas and not kept),
+                remove_external_ca=bool(ca.external_cas and not signers),
             )
 
         return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)

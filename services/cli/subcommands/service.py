@@ -165,8 +165,8 @@ async def _start_rollback(
     service = await context.client.services.rollback(
         before.id, restore_volumes=restore_volumes, drop_settings=drop_settings
     )
-    if not drop_settings and (kept := describe_kept_protections(before.previous_spec or before.spec, before.spec)):
-        context.output.print_to_stderr(kept)
+    if not drop_settings and (notice := describe_kept_protections(before.previous_spec or before.spec, before.spec)):
+        context.output.print_to_stderr(notice)
     remedy = "change its mounts with `swarmctl service update`"
     if warning := describe_rollback_data(current, before.previous_spec or service.spec, service.spec, remedy):
         context.output.print_to_stderr(f"warning: {warning}")

@@ -114,14 +114,16 @@ def keep_protections(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec
         options = {each.option for each in _compare(pair.own, pair.result)}
         merged = _copy_options(merged, pair.new_index, current, pair.old_index, options)
     is_valid = len(find_service_errors(merged, restored)) <= len(find_service_errors(restored, restored))
-    kept = merged if is_valid and not list_changed_protections(current, merged) else _with_ports_of(restored, current)
-    return _with_labels(kept, kept.annotations.labels | _select_labels(current, MAINTENANCE_LABEL))
+    protected = (
+        merged if is_valid and not list_changed_protections(current, merged) else _with_ports_of(restored, current)
+    )
+    return _with_labels(protected, protected.annotations.labels | _select_labels(current, MAINTENANCE_LABEL))
 
 
 def describe_kept_protections(wanted: ServiceSpec, current: ServiceSpec) -> str:
     """Return the sentence about what a rollback to ``wanted`` leaves as it is, or an empty string."""
-    kept = ", ".join(sorted({each.describe() for each in list_changed_protections(current, wanted)}))
-    return kept and f"{current.annotations.name} keeps {kept}"
+    options = ", ".join(sorted({each.describe() for each in list_changed_protections(current, wanted)}))
+    return options and f"{current.annotations.name} keeps {options}"
 
 
 class _Pair(NamedTuple):

@@ -39,10 +39,10 @@ function movePortLabels(labels, rows) {
       .filter(([name]) => name.startsWith(prefix))
       .map(([name, value]) => [`${LABEL}${ports[at].TargetPort}.${name.slice(prefix.length)}`, value]);
   });
-  const kept = Object.entries(labels).filter(
+  const unchanged = Object.entries(labels).filter(
     ([name]) => !name.startsWith(LABEL) || names.some((each) => name.startsWith(`${LABEL}${each}.`)),
   );
-  return { ports, labels: Object.fromEntries([...kept, ...moved]) };
+  return { ports, labels: Object.fromEntries([...unchanged, ...moved]) };
 }
 
 // The domain takes over a web port, or else a port with its target. The other ports stay.

@@ -106,8 +106,8 @@ class ServiceHandlers:
             nonlocal warnings
             if is_rollback:
                 await self._context.client.services.put_rollback(service.id, version)
-                kept = describe_kept_protections(service.previous_spec or service.spec, service.spec)
-                warnings = (kept,) if kept else ()
+                notice = describe_kept_protections(service.previous_spec or service.spec, service.spec)
+                warnings = (notice,) if notice else ()
                 return
             auth = get_registry_auth(request) or _get_previous_registry_auth(request, service)
             spec = await substitute_cluster_networks(

@@ -456,8 +456,8 @@ def build_rollback_writes(view: PlannerView, service: Service, cause: UpdateReas
         restored = undo_rotation(view, service, before, reason, now)
     else:
         status = with_update_reason(UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now), cause)
-        kept = with_current_protections(view, with_current_data(view, service))
-        restored = replace(roll_back_service(kept, keep_previous=False, now=now), update_status=status)
+        target = with_current_protections(view, with_current_data(view, service))
+        restored = replace(roll_back_service(target, keep_previous=False, now=now), update_status=status)
     return restored, *list_unstored_templates(view, restored), *rotation_rollback_writes(view, service, now)
 
 

@@ -202,7 +202,7 @@ def without_probe_output(text: str) -> str:
 CHECK_FAILED: Final = "the new version did not pass the check of its release"
 CANARY_FAILED: Final = "the canary failed"
 NOT_COMPARED: Final = "canary judged only by "
-"""A canary note starts with one of these phrases. One that 0.5.0 stored can also start with "canary inconclusive"."""
+"""A canary note starts with one of these phrases. Version 0.5.0 also stored notes with "canary inconclusive"."""
 NO_EVIDENCE: Final = "the canary has too little evidence for a promotion: "
 _STOP_FIRST: Final = (
     "update in progress; no node may run a new task beside the old ones, so slots stop before they start"

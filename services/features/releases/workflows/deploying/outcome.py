@@ -71,8 +71,8 @@ def _describe(
     live = sorted(name for name in new if name not in down and lasting[name].id in served)
     if live:
         yield f"these new services are live: {', '.join(_format_with_ports(lasting[name]) for name in live)}"
-    if not is_first and (kept := sorted(remaining.difference(down, live))):
-        yield f"these services keep the changes of this deployment: {', '.join(kept)}"
+    if not is_first and (modified := sorted(remaining.difference(down, live))):
+        yield f"these services keep the changes of this deployment: {', '.join(modified)}"
     if lasting and not (down or is_first or remaining or failing & lasting.keys()):
         yield f"the previous version of {plan.stack} {'runs again' if changed and status.undone else 'is still running'}"
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
