@@ -52,7 +52,9 @@ class Secrets:
         Calls with the same ``request_id`` create only one version.
         """
         request = secrets_configs.RotateSecretRequest(secret_id=(await self.get(ref)).id, data=data)
-        return await self._connection.create(secrets_configs.ROTATE_SECRET, request, request_id)
+        return await self._connection.create(
+            secrets_configs.ROTATE_SECRET, request, request_id, wait_s=secrets_configs.ACCESS_WAIT_S
+        )
 
     async def remove(self, ref: str) -> Secret:
         """Remove all versions of a secret and return its last state.

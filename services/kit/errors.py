@@ -43,6 +43,8 @@ class ErrorReason(StrEnum):
     """The registry responded that it doesn't have the image."""
     LOGIN_REJECTED = "login-rejected"
     """The registry responded that a login is invalid."""
+    SUPERSEDED = "superseded"
+    """A new cluster was forced without this manager, so only another manager can serve the call."""
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):

@@ -59,10 +59,11 @@ def with_forced_update(spec: ServiceSpec) -> ServiceSpec:
 
 async def list_spec_notices(client: Client, spec: ServiceSpec, old: ServiceSpec | None = None) -> tuple[str, ...]:
     """Return the notices about the volumes, ports, and autoscaling of a service that is about to get this spec."""
-    from swarmbus.kit.model.networking.port_policies import find_bypass_warnings  # noqa: PLC0415 - slow to import
+    from swarmbus.kit.model.networking.ingress import effective_port  # noqa: PLC0415 - slow to import
+    from swarmbus.kit.model.networking.port_policies import find_bypass_warnings, is_restricted  # noqa: PLC0415 - slow to import
 
     notices = (*await client.volumes.notices(spec), *await list_scaling_warnings(client, [spec]))
-    if any(port.ingress.addresses for port in spec.endpoint.ports):
+    if any(is_restricted(effective_port(port, spec.annotations.labels).ingress) for port in spec.endpoint.ports):
         notices += tuple(find_bypass_warnings([spec], await client.nodes.list(stale=True)))
     if old is not None and old.autoscale is not None and spec.autoscale is None:
         name = spec.annotations.name

@@ -35,8 +35,7 @@ ChunkWriter = Callable[[bytes], Awaitable[None]]
 async def open_archive_unpacker(destination: Path, name: str) -> AsyncIterator[ChunkWriter]:
     """Yield a writer that unpacks one file or directory into ``destination``, renamed to ``name`` unless that is empty.
 
-    Raises OSError or tarfile.TarError, possibly on exit from the context. Entries that would escape the destination are
-    rejected.
+    Raises OSError, possibly on exit from the context. Entries that would escape the destination are rejected.
     """
     reader, writer = os.pipe()
     async with TaskOwner("unpack") as owner:
@@ -73,13 +72,16 @@ async def stream_tar_archive(source: Path, name: str) -> AsyncGenerator[bytes, N
 
 
 def _unpack_archive(descriptor: int, destination: Path, name: str) -> None:
-    with os.fdopen(descriptor, "rb") as file, tarfile.open(fileobj=file, mode="r|") as tar:
-        root = os.open(destination, _DIRECTORY_FLAGS)
-        try:
-            for entry in tar:
-                _unpack_entry(tar, entry, root, name)
-        finally:
-            os.close(root)
+    try:
+        with os.fdopen(descriptor, "rb") as file, tarfile.open(fileobj=file, mode="r|") as tar:
+            root = os.open(destination, _DIRECTORY_FLAGS)
+            try:
+                for entry in tar:
+                    _unpack_entry(tar, entry, root, name)
+            finally:
+                os.close(root)
+    except tarfile.TarError as error:  # The task's owner would log this type as a bug.
+        raise OSError(str(error)) from error
 
 
 def _unpack_entry(tar: tarfile.TarFile, entry: tarfile.TarInfo, root: int, name: str) -> None:
@@ -117,7 +119,7 @@ def _split_entry_path(path: str, name: str) -> tuple[str, ...]:
     """
     parts = PurePosixPath(path).parts
     if path.startswith("/") or ".." in parts:
-        raise tarfile.TarError(f"cannot unpack {path!r}: it is outside the destination")
+        raise OSError(f"cannot unpack {path!r}: it is outside the destination")
     return (name or parts[0], *parts[1:]) if parts else tuple(filter(None, [name]))
 
 
@@ -134,7 +136,7 @@ def _check_symlink_target(entry: tarfile.TarInfo, depth: int) -> None:
 
 
 def _reject_unsafe_entry(entry: tarfile.TarInfo) -> NoReturn:
-    raise tarfile.TarError(f"cannot unpack {entry.name!r}: it may point outside the destination")
+    raise OSError(f"cannot unpack {entry.name!r}: it may point outside the destination")
 
 
 def _open_directory(above: int, parts: Sequence[str]) -> int:

@@ -235,6 +235,7 @@ class Scenario:
             await self._open.aclose()
 
 
+@pytest.mark.crashes("a bug")
 def test_new_task_never_writes_to_volume_while_old_task_is_still_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

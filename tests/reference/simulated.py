@@ -27,6 +27,7 @@ from swarmbus.cli.framework import runner
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import build_command_parser
 from swarmbus.client.client import Client
+from swarmbus.features.releases.core.rollout import pacing
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.states import LogStream
@@ -46,6 +47,8 @@ from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.fakes.memory_bus import MemoryBus
 
 RAFT_PACE = 6.0
+RELEASE_PAUSE_MIN_S = 0.5
+"""A release reads its stack as rarely as on a busy leader. At the usual rate, that takes most of a run's CPU time."""
 Response = tuple[int, str]
 
 
@@ -94,6 +97,7 @@ class _Programs:
         It exits with ``EXIT`` after ``RUN_S`` seconds, if that is set: always, or only in its first ``EXITS`` runs, or
         only while the service ``NEEDS`` doesn't listen. Otherwise, it listens after ``LISTEN_S``. It then responds with
         ``WARM_STATUS`` for ``WARM_S`` seconds, and afterward with ``STATUS``, or with that of the service ``PROXIES``.
+        It crashes when it has listened for ``EXIT_AFTER_S``.
         """
 
         def read(name: str, default: int = 0) -> int:
@@ -116,7 +120,10 @@ class _Programs:
                 return self._call(variables["PROXIES"], method, path) or (502, "")
             return 200 if path == "/healthz" else read("STATUS", 200), run
 
-        return await self._serve(bundle, handle)
+        try:
+            return await asyncio.wait_for(self._serve(bundle, handle), read("EXIT_AFTER_S") or None)
+        except TimeoutError:
+            return 1
 
     async def _serve(self, bundle: TaskBundle, handle: Callable[[str, str], Response]) -> int:
         self.servers[bundle.id] = _Server(bundle, handle)
@@ -281,6 +288,12 @@ class _FinishedCommand:
     async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
         yield LogStream.STDOUT, b"no response\n" if self.code else b"accepting connections\n"
 
+    async def write(self, data: bytes) -> None:
+        """Discard the input."""
+
+    async def close_input(self) -> None:
+        """Do nothing, because the command has exited."""
+
     async def wait(self) -> int:
         return self.code
 
@@ -417,6 +430,9 @@ def run_scenario(
         await world.boot()
         await scenario(cluster)
 
-    with patch.object(AgentSocket, "request_space", return_value=[]):
+    with (
+        patch.object(AgentSocket, "request_space", return_value=[]),
+        patch.object(pacing, "PAUSE_MIN_S", RELEASE_PAUSE_MIN_S),
+    ):
         result = play(seed, faults=(), story=story, make_world=lambda *rest: World(*rest, (), managers=1, workers=2))
     return result.failure, "\n".join(transcript)

@@ -23,11 +23,22 @@ class SourceState(Value, frozen=True, kw_only=True):
 
     identity: str = ""
     """The IDs of the file system and the inode, or empty if the path is missing."""
+    is_identity_stable: bool = False
+    """Whether the identity is known to be independent of device numbers, which can change at boot."""
     mount_point: str = ""
+    file_system: int = 0
+    """The file system's ID during this boot. A missing path has the ID and mount point of its nearest parent."""
     is_directory: bool = True
     entries: int = 0
     """The number of entries other than ``lost+found``, up to a limit."""
     modified_at: float = 0.0
+
+    @property
+    def is_missing(self) -> bool:
+        return not self.identity
+
+    def as_missing(self) -> SourceState:
+        return SourceState(mount_point=self.mount_point, file_system=self.file_system)
 
 
 MISSING: Final = SourceState()
@@ -54,25 +65,38 @@ def check_source(record: SourceRecord, found: SourceState) -> SourceRecord:
     """Return a path's new record. If it has ``rejected`` set, no task may use the path."""
     if record.is_used and not _is_usable(record, found):
         return replace(record, rejected=found)
-    return SourceRecord() if found == MISSING else SourceRecord(accepted=found)
+    return SourceRecord() if found.is_missing else SourceRecord(accepted=found)
 
 
 def is_same_source(accepted: SourceState, found: SourceState) -> bool:
-    """Return whether two states are those of one directory. Some file systems, such as XFS, can change IDs at boot."""
-    return found.identity == accepted.identity or replace(found, identity=accepted.identity) == accepted
+    """Return whether two states are those of one directory. Without stable identities, an unchanged state suffices."""
+    if found.identity == accepted.identity:
+        return True
+    if found.is_identity_stable and accepted.is_identity_stable:
+        return False
+    renumbered = replace(found, identity=accepted.identity, file_system=accepted.file_system)
+    return replace(renumbered, is_identity_stable=accepted.is_identity_stable) == accepted
+
+
+def _is_touched(rejected: SourceState, found: SourceState) -> bool:
+    """Return whether a user has touched the rejected directory, or created it where it was missing."""
+    if rejected.entries != found.entries:  # A program has written to the mount point.
+        return False
+    if rejected.is_missing:
+        return found.as_missing() == rejected
+    return found.identity == rejected.identity and found.modified_at != rejected.modified_at
 
 
 def _is_usable(record: SourceRecord, found: SourceState) -> bool:
     accepted, rejected = record.accepted, record.rejected
-    if found == MISSING:
+    if found.is_missing:
         return False
     if not found.is_directory or (accepted is not None and is_same_source(accepted, found)):
         return True
-    # A user has touched the directory. A program that writes to a mount point would also change its entries.
-    if rejected is not None and rejected.entries == found.entries and rejected.modified_at != found.modified_at:
+    if rejected is not None and _is_touched(rejected, found):
         return True
     if accepted is None:
-        return found.entries > 0 or found.modified_at >= (record.used_at or 0.0)
+        return found.entries > 0 or (rejected is None and found.modified_at >= (record.used_at or 0.0))
     is_unmounted = found.mount_point != accepted.mount_point and accepted.mount_point.startswith(
         found.mount_point.rstrip("/") + "/"
     )

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from ipaddress import ip_address
 
 import msgspec
 
+from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import SpecVersion
-from swarmbus.kit.model.specs import ContainerSpec, Mount
+from swarmbus.kit.model.specs import ContainerSpec, Mount, PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.model.value import Value
 
 _MARK = re.compile("\0port:([^\0]*)\0")
@@ -32,6 +35,13 @@ class PortNeed(Value, frozen=True, kw_only=True):
     publish_mode: PublishMode = PublishMode.INGRESS
     fixed_port: int = 0
     """The required host port in host publishing mode. If 0, the driver chooses the port."""
+    addresses: tuple[str, ...] = ()
+    """The only host addresses to listen on in host publishing mode. Empty means all."""
+
+    @property
+    def is_on_all_addresses(self) -> bool:
+        """Whether this is a host-mode port that the gateways can also use for its target port."""
+        return self.publish_mode is PublishMode.HOST and not self.addresses
 
 
 def get_required_ports(spec: SpecVersion) -> tuple[PortNeed, ...]:
@@ -43,10 +53,18 @@ def get_required_ports(spec: SpecVersion) -> tuple[PortNeed, ...]:
             protocol=port.protocol,
             publish_mode=port.publish_mode,
             fixed_port=port.published_port if port.publish_mode is PublishMode.HOST else 0,
+            addresses=_list_host_addresses(port, spec),
         )
         for port in spec.endpoint.ports
     )
     return tuple(dict.fromkeys(needs))  # Published ports with the same name and target share one listener.
+
+
+def _list_host_addresses(port: PortConfig, spec: SpecVersion) -> tuple[str, ...]:
+    if port.publish_mode is not PublishMode.HOST:
+        return ()
+    addresses = effective_port(port, spec.annotations.labels).ingress.addresses
+    return tuple(str(ip_address(each)) if is_ip_address(each) else each for each in addresses)
 
 
 def format_port_placeholder(name: str) -> str:

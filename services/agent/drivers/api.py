@@ -20,7 +20,7 @@ them as dataclasses.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -36,6 +36,7 @@ from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.messages.logs import LogOptions
+from swarmbus.kit.messages.session import PortAccess
 from swarmbus.kit.model.ids import ClusterId, NodeId, TaskId
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import Resources
@@ -85,6 +86,7 @@ __all__ = [
     "SupportsHostVolumes",
     "SupportsLogs",
     "SupportsOwnFiles",
+    "SupportsPortAccess",
     "SupportsProgress",
     "SupportsSignal",
     "SupportsStats",
@@ -587,6 +589,15 @@ class SupportsProgress(Protocol):
 
     def on_progress(self, report: Callable[[str], None], /) -> None:
         """Register a callback for progress messages, to be called at most about once per second."""
+
+
+@runtime_checkable
+class SupportsPortAccess(Protocol):
+    """A controller that chooses the addresses of its task's ports, on a node without a firewall for them."""
+
+    def set_port_access(self, access: Mapping[str, PortAccess]) -> None:
+        """Apply ``AssignedTask.port_access``. If a running task's ports contradict it, ``wait`` stops the task."""
+        ...
 
 
 @runtime_checkable

@@ -11,7 +11,7 @@ from pathlib import Path
 def select_redirected(directories: Iterable[Path]) -> set[Path]:
     """Return the directories that are symbolic links or mount points."""
     candidates = set(directories)
-    mount_points = read_mount_points() if candidates else set()
+    mount_points = read_mount_points() if candidates else {}
     return {
         each
         for each in candidates
@@ -19,11 +19,14 @@ def select_redirected(directories: Iterable[Path]) -> set[Path]:
     }
 
 
-def read_mount_points() -> set[str]:
-    """Read the mount table, because a bind mount within one file system looks like an ordinary directory."""
+def read_mount_points() -> dict[str, str]:
+    """Return the file system type of each mount point. A bind mount otherwise looks like an ordinary directory."""
     try:
         lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
     except FileNotFoundError:
-        return set()
-    escaped = (line.split(b" ")[4] for line in lines)
-    return {os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), each)) for each in escaped}
+        return {}
+    return {_unescape(line.split(b" ")[4]): _unescape(line.partition(b" - ")[2].split(b" ")[0]) for line in lines}
+
+
+def _unescape(field: bytes) -> str:
+    return os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), field))

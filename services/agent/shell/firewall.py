@@ -57,7 +57,7 @@ class TaskFirewall:
     def __init__(self, node_id: str, worker_dir: Path, owner: TaskOwner) -> None:
         self.is_enabled = False
         self.problem = "the firewall has not started"
-        self._is_supported = False
+        self.is_supported = False
         self._node_id = node_id
         self._file = worker_dir / "firewall.json"
         """Caches the endpoints, so that a restarted agent retains those of a driver that doesn't respond."""
@@ -84,14 +84,14 @@ class TaskFirewall:
 
     async def _check_support(self) -> None:
         self._record_problem(await find_firewall_problem())
-        self._is_supported = not self.problem
+        self.is_supported = not self.problem
 
     def _record_problem(self, problem: str) -> None:
         if problem == self.problem:
             return
         self.problem = problem
         if problem:
-            log = self._log.error if self._is_supported else self._log.info
+            log = self._log.error if self.is_supported else self._log.info
             log("task ports are not protected", reason=problem)
         with suppress(OSError):
             self._file.with_name(_PROBLEM_FILE).write_text(problem)
@@ -100,7 +100,7 @@ class TaskFirewall:
         """Return when the kernel has the rules for a task's current endpoints. Raises Temporary."""
         self._endpoints[task_id] = await controller.list_endpoints()
         try:
-            if self._endpoints[task_id] and self._is_supported:
+            if self._endpoints[task_id] and self.is_supported:
                 await self._load_rules()
         except SystemCommandFailed as error:
             raise Temporary(f"cannot load the firewall rules for the task's ports: {error}") from error
@@ -128,7 +128,7 @@ class TaskFirewall:
             await asyncio.sleep(VERIFY_INTERVAL_S)
 
     async def _reconcile_loop(self) -> None:
-        while not self._is_supported:  # nft can fail temporarily, as on an overloaded host.
+        while not self.is_supported:  # nft can fail temporarily, as on an overloaded host.
             await asyncio.sleep(VERIFY_INTERVAL_S)
             await self._check_support()
         while True:

@@ -18,6 +18,7 @@ from pathlib import Path, PurePath
 
 from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.core.volume_locks import (
+    EngineMounts,
     ForeignContainer,
     WritableLocation,
     describe_engine_outage,
@@ -46,6 +47,9 @@ DESCRIPTORS_MAX = 10_000
 """The number of file descriptors that are inspected per process. The rest are ignored."""
 ANCESTORS_MAX = 100
 
+_Listings = dict[str, EngineMounts]
+"""The responses that one check has received, by engine."""
+
 
 class ForeignWriterDetector:
     def __init__(
@@ -66,7 +70,15 @@ class ForeignWriterDetector:
         labels = (each for each in node.spec.annotations.labels if each.startswith(MIGRATED_LABEL_PREFIX))
         self._migrated_stacks = {each.removeprefix(MIGRATED_LABEL_PREFIX) for each in labels} - {""}
 
-    async def find_migrated(self, entry: ManagedTask) -> VolumeWait | None:
+    async def find_before_start(self, entry: ManagedTask, pinned: Collection[str]) -> VolumeWait | None:
+        """Return the obstacle to a task's start, or None. Each engine lists its containers at most once."""
+        listings: _Listings = {}
+        wait = await self._find_migrated(entry, listings) if entry.spec.task.copies is None else None
+        for volume in sorted(each for each in entry.write_targets if each.name in pinned):
+            wait = wait or await self.find(volume, entry.task.id, listings=listings)
+        return wait
+
+    async def _find_migrated(self, entry: ManagedTask, listings: _Listings) -> VolumeWait | None:
         """Return the wait for a migrated stack or service that writes to a task's data from Docker Swarm, or None."""
         stack = entry.spec.annotations.labels.get(STACK_LABEL, "")
         own = self._migrated_stacks & {stack}
@@ -77,8 +89,7 @@ class ForeignWriterDetector:
         if not (targets and (self._migrated_stacks or is_container) and isinstance(engine, SupportsForeignMounts)):
             return None
         try:
-            async with asyncio.timeout(TIMEOUT_S):
-                listing = await engine.list_foreign_mounts()
+            listing = await _list_mounts("docker", engine, listings)
         except (SwarmError, TimeoutError) as error:
             wait = describe_engine_outage(targets[0].name, str(error) or "the engine timed out", self._hostname)
             return wait if engine.has_responded() else None
@@ -103,7 +114,13 @@ class ForeignWriterDetector:
         return await self._inspect_host(lambda: find_rival(os.path.realpath), targets[0])
 
     async def find(
-        self, volume: WritableLocation, task_id: str, *, counts_readers: bool = False, is_quick: bool = False
+        self,
+        volume: WritableLocation,
+        task_id: str,
+        *,
+        counts_readers: bool = False,
+        is_quick: bool = False,
+        listings: _Listings | None = None,
     ) -> VolumeWait | None:
         """Return the obstacle to a task's exclusive access to a volume, or None if there is none.
 
@@ -117,8 +134,7 @@ class ForeignWriterDetector:
             if not isinstance(engine, SupportsForeignMounts) or not (name == volume.engine or engine.has_responded()):
                 continue
             try:
-                async with asyncio.timeout(TIMEOUT_S):
-                    listing = await engine.list_foreign_mounts()
+                listing = await _list_mounts(name, engine, {} if listings is None else listings)
             except (SwarmError, TimeoutError) as error:
                 reason = str(error) or f"the {name} engine did not respond within {TIMEOUT_S:g} s"
                 return None if is_quick else describe_engine_outage(volume.name, reason, self._hostname)
@@ -163,6 +179,13 @@ class ForeignWriterDetector:
                     return None
                 pids.add(status.pid)
         return pids - {0}
+
+
+async def _list_mounts(name: str, engine: SupportsForeignMounts, listings: _Listings) -> EngineMounts:
+    if name not in listings:
+        async with asyncio.timeout(TIMEOUT_S):
+            listings[name] = await engine.list_foreign_mounts()
+    return listings[name]
 
 
 def _resolve_mount_paths(

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.agent.core.bind_sources import MISSING, SourceRecord, check_source, is_same_source
+from swarmbus.agent.core.bind_sources import SourceRecord, check_source, is_same_source
 from swarmbus.agent.core.task_bundle import NodeFacts, expand_bind_mounts
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_locks import NO_ASSIGNMENT_MESSAGE
@@ -139,7 +139,7 @@ class MountGate:
         await self._sources.save()
         for path, is_in_use in paths.items():
             found, record = await asyncio.to_thread(inspect_source, path), self._sources.get(path)
-            if found and found != MISSING and (found.entries or is_in_use) and record and record.accepted is None:
+            if found and not found.is_missing and (found.entries or is_in_use) and record and record.accepted is None:
                 self._sources.put(path, SourceRecord(accepted=found))
                 await self._sources.save()
 
@@ -183,11 +183,11 @@ class MountGate:
             record = self._find_record(assigned, source, path)
             # The agent may not see the files that an engine sees, so the engine reports a missing directory itself.
             is_left_to_engine = entry.spec.task.driver not in WITHOUT_ENGINE and record.accepted is None
-            if found is None or (found == MISSING and record.is_used and is_left_to_engine):
+            if found is None or (found.is_missing and record.is_used and is_left_to_engine):
                 continue
             # A directory that was created for another mount doesn't replace the data.
             is_substitute = is_created and record.accepted is not None and not is_same_source(record.accepted, found)
-            record = check_source(record, MISSING if is_substitute and record.is_used else found)
+            record = check_source(record, found.as_missing() if is_substitute and record.is_used else found)
             # Don't store the leader's record of one service, which would then apply to every service on this node.
             is_own = record.rejected is None or (self._sources.get(path) or SourceRecord()).is_used
             self._sources.put(path, record if is_own else SourceRecord(rejected=record.rejected))
@@ -203,7 +203,7 @@ class MountGate:
             if self._sources.get(path) != SourceRecord():
                 continue
             found = await asyncio.to_thread(inspect_source, path)
-            if found is not None and found != MISSING:
+            if found is not None and not found.is_missing:
                 self._sources.put(path, SourceRecord(accepted=found))
             elif entry.machine.status.state is TaskState.STARTING:
                 self._sources.put(path, SourceRecord(used_at=entry.task.meta.created_at))

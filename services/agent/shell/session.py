@@ -417,7 +417,7 @@ class _SessionAttempt:
                 await self._session.report_duplicate_node_identity(
                     message.node.status.message if has_duplicate_identity(message.node) else ""
                 )
-            await node.report_node(_build_node_report(self._node, message.root_bundle))
+            await node.report_node(_build_node_report(self._node, message))
         if message.registry_auths is not None:
             self._session._credentials.replace(message.registry_auths)
         for request in message.log_requests:
@@ -571,8 +571,10 @@ class _SessionAttempt:
         self._session._inbox.put_nowait((self, event))
 
 
-def _build_node_report(node: Node | None, roots: bytes) -> NodeReport:
+def _build_node_report(node: Node | None, message: messages.SessionMessage) -> NodeReport:
     if node is None:
-        return NodeReport(root_bundle=roots)
+        return NodeReport(root_bundle=message.root_bundle)
     rotate = node.certificate.state is IssuanceState.ROTATE
-    return NodeReport(role=node.role, rotate_certificate=rotate, root_bundle=roots)
+    return NodeReport(
+        role=node.role, rotate_certificate=rotate, root_bundle=message.root_bundle, lineage=message.lineage
+    )

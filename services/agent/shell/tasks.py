@@ -234,6 +234,9 @@ class TaskRunner:
         self._persistence.store_assignments(removed, added)
         for action in actions:
             self._apply_assignment_action(action)
+        for assigned in message.tasks:
+            if (entry := self.entries.get(assigned.task.id)) is not None:
+                self._apply_port_access(entry)
         self._discard_orphans()
         self.retry_volume_blocked_tasks()
         self._overlay.notify_tasks_changed()
@@ -387,6 +390,12 @@ class TaskRunner:
                 self._dispatch_task_event(self.entries[task_id], Unassigned())
             case worker.ResyncAssignments():
                 raise AssertionError("internal error: a Resync action must be handled before task changes are applied")
+
+    def _apply_port_access(self, entry: ManagedTask) -> None:
+        assigned = None if self._firewall.is_supported else self._worker.get_assignment(entry.task.id)
+        controller: object = entry.controller
+        if assigned is not None and isinstance(controller, api.SupportsPortAccess):
+            controller.set_port_access(assigned.port_access)
 
     def _add_task(
         self,
@@ -624,6 +633,7 @@ class TaskRunner:
             copy = entry.spec.task.copies
             entry.controller = await driver.controller(bundle, entry.machine.handle)
             entry.required_directories = bundle.required_directories
+            self._apply_port_access(entry)
             if self._firewall.is_enabled and bundle.ports and isinstance(entry.controller, api.SupportsFirewall):
                 entry.firewall_source = entry.controller
             if copy is not None:

@@ -47,12 +47,9 @@ class VolumeGate:
         entry.is_held_back = entry.is_held_back or not entry.was_released
         self._check_own_tasks(entry)
         pinned = self._assignments().get_pinned_volumes(entry.task.id) or ()
-        detector = self._copies.foreign_writers
-        wait = await detector.find_migrated(entry) if entry.spec.task.copies is None else None
         # The node's own tasks aren't the only writers. Without this check, a task can start a second database on a
         # volume that another container or a host process is writing to.
-        for volume in sorted(each for each in entry.write_targets if each.name in pinned):
-            wait = wait or await detector.find(volume, entry.task.id)
+        wait = await self._copies.foreign_writers.find_before_start(entry, pinned)
         if wait is not None and not await _has_started(controller):
             entry.is_held_back = True
             raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)

@@ -86,7 +86,7 @@ def check_task_firewall(problem: str) -> DiagnosticFinding:
         return ok_finding("firewall", "this node can block direct connections to the ports of its tasks")
     return warning_finding(
         "firewall",
-        f"clients can bypass the access controls of published ports by connecting to this node's tasks: {problem}",
+        f"clients can bypass the access controls of published ports by connecting to native processes here: {problem}",
         "install nftables and restart the node as root, or block ports 20000-29999 in an external firewall",
     )
 

@@ -52,12 +52,15 @@ async def leave_cluster(settings: NodeSettings, *, force: bool, report: Reporter
         bus.set_identity(identity)
         # Include this node, because it may be the leader.
         link = ManagerLink(bus, managers if force else known, rng=create_system_rng())
+        lineage: str | None = None
         try:
             if not force:
-                await _drain_and_demote(link, report)
+                lineage = await _drain_and_demote(link, report)
                 link.set_managers(managers)
             if pid:
                 await stop_node(bus, settings.supervisor_socket, supervise.StopRequest(ends_tasks=True))
+            if not force:  # The supervisor may have stopped before it cleared the store.
+                layout.clear_stopped_store(lineage)
             await clean_up_node(settings, identity, report)
             if managers:
                 await _deregister_node(link, identity, report, force=force)
@@ -65,6 +68,10 @@ async def leave_cluster(settings: NodeSettings, *, force: bool, report: Reporter
             await link.close()
     has_data = force or (settings.state_dir / "worker" / VOLUMES).exists()
     layout.remove_node_state(NodeId(identity.node_id) if has_data else None)
+    for path in layout.list_old_stores():
+        report(
+            f"kept {path}, which has secrets and may have changes that the cluster lacks: delete it if you need neither"
+        )
     report(f"node {identity.node_id} has left the cluster")
 
 
@@ -100,8 +107,8 @@ async def _find_supervisor_pid(bus: ZmqBus, path: str) -> int:
         return 0
 
 
-async def _drain_and_demote(link: ManagerLink, report: Reporter) -> None:
-    """Drain the node and demote it if it is a manager, and wait for both to finish."""
+async def _drain_and_demote(link: ManagerLink, report: Reporter) -> str | None:
+    """Drain the node and demote it if it is a manager, and wait for both to finish. Return the cluster's lineage."""
     request, remaining = control.DepartRequest(), control.DepartReply()
     last_message = ""
     try:
@@ -112,7 +119,7 @@ async def _drain_and_demote(link: ManagerLink, report: Reporter) -> None:
                 if remaining.image_copies == "unknown":
                     report(f"warning: {UNVERIFIED}")
                 if not remaining.tasks and not remaining.is_manager:
-                    return
+                    return remaining.lineage
                 if _describe_leave_blockers(remaining) != last_message:
                     last_message = _describe_leave_blockers(remaining)
                     report(last_message)
@@ -167,8 +174,8 @@ async def _deregister_node(link: ManagerLink, identity: Identity, report: Report
             f"rm {identity.node_id}`"
         )
     except (errors.SwarmError, TimeoutError) as error:
-        reason = str(error) or "no manager is responding"
+        reason = str(error) or str(link.problem or "no manager is responding")
         report(
-            f"the cluster still lists this node ({reason}): run `swarmctl node rm --force {identity.node_id}` on a "
-            "manager"
+            f"failed to notify the cluster ({reason}): if this node still appears in `swarmctl node ls`, run `swarmctl "
+            f"node rm --force {identity.node_id}` on a manager"
         )

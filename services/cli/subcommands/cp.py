@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import os
 import sys
-import tarfile
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from pathlib import Path, PurePosixPath
@@ -67,7 +66,7 @@ async def _copy_from_task(context: Context, task: TaskId, path: str, target: str
                 async with open_archive_unpacker(*_resolve_unpack_destination(target)) as write_chunk:
                     async for data in tar_output.of(session):
                         await write_chunk(data)
-            except (OSError, tarfile.TarError) as error:
+            except OSError as error:
                 if not tar_output.errors:
                     context.output.print_error(f"cannot unpack: {error}")
                     return CommandExitCode.FAILED

@@ -47,6 +47,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
     from swarmbus.cli.subcommands.service_flags import add_service_create_flags  # noqa: PLC0415 - slow to import, because it defines about a hundred flags
 
     add_service_create_flags(parser)
+    _add_drop_settings_flag(parser)
 
 
 async def _create_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -66,7 +67,7 @@ async def _create_service(context: Context, flags: argparse.Namespace) -> Comman
     (spec,) = await resolve_image_digests(context, [spec], {}, parse_image_resolve_mode(flags, ALWAYS))
     notices = await list_spec_notices(context.client, spec)
     context.output.print_warnings(await list_volume_warnings(context, spec))
-    service = await context.client.services.create(spec)
+    service = await context.client.services.create(spec, drop_settings=flags.drop_settings)
     code = await waiting.report_change_and_wait(context, service, wait_options, notices=notices)
     return await _check_reachability(context, service, wait_options, code, has_new_ports=True)
 
@@ -111,7 +112,7 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
         context.output.print_warnings(find_flags_ignored_by_rollback(flags))
         service = await _start_rollback(context, before, drop_settings=flags.drop_settings)
     else:
-        wanted = apply_update_flags(before.spec, flags, known)
+        wanted = apply_update_flags(before.spec, flags, known, before.endpoint.ports if before.endpoint else ())
         context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
         with_its_image = await build_image_updater(context, before.spec, wanted, flags)
         notices = await list_spec_notices(context.client, wanted, before.spec)

@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 from swarmbus.kit.errors import Details, Unavailable
-from swarmbus.kit.messages.consensus import SUPERSEDED_MESSAGE
+from swarmbus.kit.messages.consensus import build_superseded_error
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 
@@ -73,7 +73,7 @@ class DispatcherLeadership:
         if status is None:
             return Unavailable("this manager's store is not responding", Details(retry_ms=200))
         if status.is_superseded:
-            return Unavailable(SUPERSEDED_MESSAGE)
+            return build_superseded_error()
         if status.leader is None:
             return Unavailable("the cluster currently has no leader", Details(retry_ms=200))
         if status.leader == self._node:

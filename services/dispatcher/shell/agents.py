@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.routing.addresses import address_of_node
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
+from swarmbus.dispatcher.core.sessions.port_access import list_tasks_after_node_change
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, TurnQueue
@@ -88,7 +89,7 @@ class _SessionStream:
         self._has_sites = False
 
     def next_message(
-        self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes, *, has_sites: bool
+        self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes, *, has_sites: bool, lineage: str | None
     ) -> SessionMessage | None:
         """Return the changes since the last message, or None if there are none."""
         known = self._node
@@ -111,6 +112,7 @@ class _SessionStream:
             doomed_volumes=tuple(each for each in pending_requests if isinstance(each, HeldVolume)),
             volume_pins=tuple(each for each in pending_requests if isinstance(each, VolumePin)),
             has_sites=has_sites,
+            lineage=lineage,
         )
         self._node, self._roots, self._has_sites = node, roots, has_sites
         self._managers = managers or self._managers
@@ -212,8 +214,7 @@ class AgentStreams:
                 known = self._state.nodes.get(node)
                 if known is None:
                     raise NotFound(f"node {node} was removed from the cluster")
-                managers, roots = self._list_manager_peers(), self._get_root_ca_certificates()
-                message = stream.next_message(known, managers, roots, has_sites=bool(self._site_index.sites))
+                message = self._build_session_message(stream, known)
                 if message is not None:
                     yield message
                 await stream.wake_up.wait()
@@ -278,6 +279,11 @@ class AgentStreams:
             retained_images=self.images.index.list_retained_images() if request.wants_retained_images else (),
         )
 
+    def _build_session_message(self, stream: _SessionStream, node: Node) -> SessionMessage | None:
+        managers, roots, raft = self._list_manager_peers(), self._get_root_ca_certificates(), self._leadership.status
+        lineage = None if raft is None else raft.get_lineage_for(node.id)
+        return stream.next_message(node, managers, roots, has_sites=bool(self._site_index.sites), lineage=lineage)
+
     async def stream_assignments(self, context: Context, request: AssignmentsRequest) -> AsyncIterator[Assignments]:
         """Stream a node's assignments until its session closes."""
         node = NodeId(context.caller.node_id)
@@ -319,6 +325,8 @@ class AgentStreams:
                 self._on_record_change(event)
             elif isinstance(event.object, Node):
                 self._on_node_change(event.object, is_removed=event.new is None)
+                for task in list_tasks_after_node_change(self._state, event):
+                    self._resend_task(task)
             elif event.table is Table.CLUSTER:
                 if is_pinning_setting_changed(event.old, event.new):
                     self._resend_pinned_volumes(self._state.tasks.values())
@@ -389,13 +397,15 @@ class AgentStreams:
                     wake_up.notify()
 
     def _on_service_change(self, event: ObjectChangeEvent) -> None:
-        """Notify a service's nodes of changes that don't replace its tasks: its stack, and which volumes are pinned."""
+        """Notify a service's nodes of changes that don't replace its tasks: its stack, pinned volumes, and ports."""
         old, new = event.old, event.new
         if not (isinstance(old, Service) and isinstance(new, Service)):
             return
         if new.spec.task.container.mounts and old.spec != new.spec:
             self._resend_pinned_volumes(self._state.tasks_of_service(new.id).values())
-        if old.spec.annotations.labels.get(STACK_LABEL) != new.spec.annotations.labels.get(STACK_LABEL):
+        before, after = old.spec.annotations.labels, new.spec.annotations.labels
+        has_new_ports = bool(new.spec.endpoint.ports) and (old.spec.endpoint, before) != (new.spec.endpoint, after)
+        if has_new_ports or before.get(STACK_LABEL) != after.get(STACK_LABEL):
             for task in self._state.tasks_of_service(new.id).values():
                 self._resend_task(task)
 

@@ -32,6 +32,7 @@ from swarmbus.dispatcher.core.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.local_volumes.protection import VolumeProtectionPart
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.routing.route_policies import build_old_password_error, is_password_secret
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
@@ -71,7 +72,7 @@ from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.registry_logins import CHECK_LOGIN
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.objects import LocalVolume, Object, Secret
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier
@@ -234,7 +235,8 @@ class DispatcherApp:
         If no leader is known, this waits briefly, but it always raises before the caller's deadline. A timeout would
         leave the caller unsure whether anything was changed.
         """
-        if self._term is None and not self._safe_mode.is_leading:
+        is_superseded = self.raft is not None and self.raft.is_superseded
+        if self._term is None and not self._safe_mode.is_leading and not is_superseded:
             with suppress(TimeoutError):
                 async with asyncio.timeout(
                     LEADER_WAIT_S if remaining_s is None else min(LEADER_WAIT_S, remaining_s / 2)
@@ -269,6 +271,12 @@ class DispatcherApp:
 
     def outdated_gateways(self) -> Collection[NodeId]:
         return () if self._term is None else self._term.routing.outdated_gateways
+
+    async def wait_for_access_change(self, changed: Object, within_s: float) -> None:
+        if self._term is not None:
+            await self._term.routing.wait_for_access_change(changed, within_s)
+        elif isinstance(changed, Secret) and is_password_secret(self._replica.state, changed):
+            raise build_old_password_error(changed)
 
     def build_issue_context(self) -> IssueContext:
         """Return the input for detecting and explaining issues. Only the leader has the nodes' reports."""

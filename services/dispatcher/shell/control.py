@@ -430,8 +430,9 @@ class ControlApi:
         )
         node = state.nodes.get(node_id)
         is_manager = node is not None and node.role is Role.MANAGER
+        lineage = None if requests.leader.raft is None else requests.leader.raft.get_lineage_for(node_id)
         return control.DepartReply(
-            tasks=nodes.count_live_tasks(state, node_id), is_manager=is_manager, image_copies=copies
+            tasks=nodes.count_live_tasks(state, node_id), is_manager=is_manager, image_copies=copies, lineage=lineage
         )
 
     async def _rotate_secret_or_config(

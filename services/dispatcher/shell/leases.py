@@ -77,6 +77,7 @@ class LeaseServer:
             decision = self._keeper.decide(self._state, call, self._now())
             is_committed = not decision.ops or await self._commit(decision.ops, f"lease {call.request.action}")
             if is_committed and decision.reply is not None:
+                self._keeper.check_caller(self._state, call)
                 return decision.reply
         raise FailedPrecondition("the request conflicted with other writes because the lease keeps changing: try again")
 

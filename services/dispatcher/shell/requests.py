@@ -13,6 +13,7 @@ Two kinds of requests are serialized, because each could be valid alone but not 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -25,6 +26,7 @@ from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_use
 from swarmbus.dispatcher.core.control.certificate_orders import with_default_acme_server
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
+from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.stack_labels import check_stack_label
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer, may_add_writer
@@ -39,7 +41,7 @@ from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import (
     backup,
@@ -53,11 +55,12 @@ from swarmbus.kit.messages import (
     stored_operations,
     volumes,
 )
-from swarmbus.kit.messages.consensus import SUPERSEDED_MESSAGE
+from swarmbus.kit.messages.consensus import build_superseded_error
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.messages.methods_part import list_feature_methods
+from swarmbus.kit.messages.secrets_configs import ACCESS_WAIT_S
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Object
@@ -78,6 +81,8 @@ SLICE_S = 0.004
 _REFERENCING_METHODS = frozenset(
     {control.CREATE_SERVICE.name, control.UPDATE_SERVICE.name, volumes.CREATE_VOLUME.name, backup.RESTORE.name}
 )
+_ACCESS_METHODS = frozenset({control.UPDATE_SERVICE.name, secrets_configs.ROTATE_SECRET.name})
+"""The methods that can revoke the access of a port's clients, and so reply only after gateways have the change."""
 _LOGIN_METHODS = (registry_logins.SET_LOGIN.name, registry_logins.REMOVE_LOGIN.name)
 _EXCLUSIVE_METHODS = frozenset(
     {
@@ -140,6 +145,9 @@ class LeaderStateProvider(Protocol):
 
     def outdated_gateways(self) -> Collection[NodeId]:
         """Return the nodes whose gateways don't support access controls. Only the leader knows them."""
+
+    async def wait_for_access_change(self, changed: Object, within_s: float) -> None:
+        """Wait until gateways enforce a service's access controls or a secret's passwords. Raises FailedPrecondition."""
 
     def list_node_usage(self) -> tuple[NodeUsage, ...]:
         """Return the CPU and memory usage of the nodes. Only the leader has it."""
@@ -288,7 +296,7 @@ class RequestProcessor:
     def reject_if_superseded(self) -> None:
         """Raise Unavailable if the local state belongs to a cluster that a forced new cluster replaced."""
         if self.leader.raft is not None and self.leader.raft.is_superseded:
-            raise Unavailable(SUPERSEDED_MESSAGE)
+            raise build_superseded_error()
 
     def permissions(self, context: Context) -> PermissionCheck:
         """Return the permission check for a caller in the current state."""
@@ -303,10 +311,17 @@ class RequestProcessor:
         def evaluate_and_authorize() -> RequestResult:
             if context.method in _SELF_AUTHORIZING_METHODS:
                 return evaluate()
-            return with_default_acme_server(self.state, self.permissions(context).evaluate(evaluate, request))
+            result = with_default_acme_server(self.state, self.permissions(context).evaluate(evaluate, request))
+            return track_released_ports(self.state, request, result, self.now())
 
+        started_at = self.runtime.clock.monotonic()
         async with self._get_user_lock(context), self._lock_conflicting_requests(context.method):
-            return await self._commit_with_retries(context, evaluate_and_authorize)
+            changed = await self._commit_with_retries(context, evaluate_and_authorize)
+        if context.method in _ACCESS_METHODS:
+            # Reply before the caller's deadline, because a timeout wouldn't show that the write succeeded.
+            within_s = (context.remaining_s or math.inf) * 0.8 - (self.runtime.clock.monotonic() - started_at)
+            await self.leader.wait_for_access_change(changed, min(within_s, ACCESS_WAIT_S))
+        return changed
 
     async def change_with_result(
         self, context: Context, evaluate: Callable[[], tuple[RequestResult, ExtraT]]

@@ -7,18 +7,24 @@ instructed to stop only after no gateway or node routes traffic to it (see ``cor
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
+from typing import NamedTuple
 
 from swarmbus.dispatcher.core.base.pacing import LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.routing.connection_draining import (
+    ACK_TIMEOUT_S,
     ConnectionDraining,
     cancels_minimum_drain,
     get_minimum_drain_s,
 )
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.routing.route_policies import may_change_access
+from swarmbus.dispatcher.core.routing.route_policies import (
+    build_old_password_error,
+    is_password_secret,
+    may_change_access,
+)
 from swarmbus.dispatcher.core.tasks.lifecycle import is_endpoint_allocated
 from swarmbus.dispatcher.shell.table_streams import OverlayStreams, RouteStreams
 from swarmbus.kit.bus.api import Context
@@ -32,13 +38,26 @@ from swarmbus.kit.messages.routes import (
     WatchRoutes,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.objects import Object, Service, Task
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.objects import Object, Secret, Service, Task
+from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
+
+ACCESS_POLL_S = 0.02
+ORPHANED_PLANE_S = 70.0
+"""How long a data plane can serve after its gateway crashed: the default of ``plane_orphan_s``, and time to stop."""
+
+
+class _AccessChange(NamedTuple):
+    epoch: int
+    """The first route table that has a service's access controls."""
+    nodes: frozenset[NodeId]
+    """The nodes that must acknowledge it."""
+    orphans_end_at: float
+    """Until when those that have gone down may still serve clients."""
 
 
 class RoutingTablePublisher:
@@ -70,6 +89,9 @@ class RoutingTablePublisher:
         """The nodes whose gateway, when it last connected, didn't report load. Control loops hold this same set."""
         self._gateways = ConnectionDraining(self._is_restarting)
         self._overlay_nodes = ConnectionDraining(self._is_restarting)
+        self._unpublished_access: dict[ServiceId, float] = {}
+        """The services whose changed access controls aren't in a table yet, each with its ``orphans_end_at``."""
+        self._access_changes: dict[ServiceId, _AccessChange] = {}
         self._connect_events: dict[NodeId, asyncio.Event] = {}
         """The events that wake a node's status reports when its gateway connects."""
         self._gateway_waiters: dict[TaskId, asyncio.Event] = {}
@@ -104,6 +126,7 @@ class RoutingTablePublisher:
             self.remove_node(NodeId(event.object.id))
             # A node that is only down stays in this set, because it can return without reopening its route stream.
             self.gateways_without_reports.discard(NodeId(event.object.id))
+            self._gateways.confirmed_epochs.pop(NodeId(event.object.id), None)
         elif isinstance(event.old, Service) and cancels_minimum_drain(
             event.old, self._state.services.get(event.old.id)
         ):
@@ -118,23 +141,41 @@ class RoutingTablePublisher:
             new = event.new if isinstance(event.new, Service) else None
             if event.old.spec.endpoint.ports and (new is None or new.endpoint != event.old.endpoint):
                 self._routes.has_port_changes = True
-            if new is not None:
+            if new is None:
+                self._access_changes.pop(event.old.id, None)
+                self._unpublished_access.pop(event.old.id, None)
+            else:
                 self._track_access_change(event.old, new)
         self._routes.builder.on_store_event(self._state, event)
         self._overlays.builder.on_store_event(event)
 
     def _track_access_change(self, old: Service | None, new: Service) -> None:
-        """Track the gateways' acknowledgments of changed access controls, with the service's ID as a placeholder."""
         if may_change_access(old, new):
-            self._gateways.remove_task(TaskId(new.id))
-            self._gateways.defer_task_shutdown(TaskId(new.id), self._clock.wall())
+            self._access_changes.pop(new.id, None)
+            # A new leader doesn't know whether anything changed, so it doesn't wait for nodes that go down.
+            self._unpublished_access[new.id] = 0.0 if old is None else self._clock.wall() + ORPHANED_PLANE_S
+
+    def _list_live_gateways(self) -> frozenset[NodeId]:
+        return frozenset(
+            node for node in self._gateways.confirmed_epochs if not self._is_down(node) or self._is_restarting(node)
+        )
+
+    def _is_down(self, node_id: NodeId) -> bool:
+        return (node := self._state.nodes.get(node_id)) is not None and node.status.state is NodeState.DOWN
+
+    def _list_gateways_behind(self, nodes: Iterable[NodeId], epoch: int) -> list[NodeId]:
+        """Return those of the nodes that are still in the cluster, and haven't acknowledged a table."""
+        return [node for node in nodes if self._gateways.confirmed_epochs.get(node, epoch) < epoch]
 
     def is_access_change_pending(self, service: ServiceId) -> bool:
-        """Return whether a gateway that hasn't timed out may still use a service's previous access controls."""
+        """Return whether a node that was up at the time of the change may still use a service's previous access controls."""
         current = self._state.services.get(service)
         if current is not None and not is_endpoint_allocated(current) and may_change_access(None, current):
             return True  # The routes change only after the allocator has copied the ports.
-        return self._gateways.is_shutdown_deferred(TaskId(service))
+        if (change := self._access_changes.get(service)) is None:
+            return service in self._unpublished_access
+        behind = self._list_gateways_behind(change.nodes, change.epoch)
+        return any(self._clock.wall() < change.orphans_end_at or not self._is_down(node) for node in behind)
 
     def set_request_logging(self, service: ServiceId, *, is_logged: bool) -> None:
         self._routes.builder.set_request_logging(service, is_logged=is_logged)
@@ -173,6 +214,7 @@ class RoutingTablePublisher:
         self._overlays.flush(self._state, loop_now)
         if not self._routes.builder.is_stale:
             self._gateways.on_route_table_published(self._routes.builder.epoch)
+            self._record_published_access()
         if not self._overlays.builder.is_stale and self._overlay_nodes.holds_tasks:
             self._overlay_nodes.on_route_table_published(self._overlays.builder.epoch)
             for node, epoch in self._overlays.acknowledged_epochs():
@@ -186,6 +228,13 @@ class RoutingTablePublisher:
             ):
                 self._release(task)
 
+    def _record_published_access(self) -> None:
+        if self._unpublished_access:
+            epoch, nodes = self._routes.builder.epoch, self._list_live_gateways()
+            for service, orphans_end_at in self._unpublished_access.items():
+                self._access_changes[service] = _AccessChange(epoch, nodes, orphans_end_at)
+            self._unpublished_access.clear()
+
     async def wait_for_gateways(self, owner: NodeId | ServiceId) -> None:
         """Wait until every gateway has applied the current state of a node or a service, or has timed out."""
         waiter_id = TaskId(f"tasks of {owner}")
@@ -194,6 +243,36 @@ class RoutingTablePublisher:
         self._routes.builder.is_urgent = True
         self._wake()
         await done.wait()
+
+    async def wait_for_access_change(self, changed: Object, within_s: float) -> None:
+        """Wait until gateways enforce an updated service's access controls, or a rotated secret's passwords.
+
+        Raises FailedPrecondition if a node may still accept an old password. For a service, ``why`` reports the rest.
+        """
+        if isinstance(changed, Service):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(within_s, ACK_TIMEOUT_S)):
+                    while self.is_access_change_pending(changed.id):  # noqa: ASYNC110 - several events can end it
+                        await asyncio.sleep(ACCESS_POLL_S)
+        elif isinstance(changed, Secret) and is_password_secret(self._state, changed):
+            await self._wait_for_passwords(changed, within_s)
+
+    async def _wait_for_passwords(self, secret: Secret, within_s: float) -> None:
+        builder, nodes = self._routes.builder, self._list_live_gateways()
+        epoch = builder.epoch + builder.is_stale  # The next table has all pending changes.
+        builder.is_urgent |= builder.is_stale
+        self._wake()
+        try:
+            async with asyncio.timeout(within_s):
+                while builder.is_stale and builder.epoch < epoch:  # noqa: ASYNC110 - several events can end it
+                    await asyncio.sleep(ACCESS_POLL_S)
+                epoch = min(epoch, builder.epoch)
+                while self._list_gateways_behind(nodes, epoch):  # noqa: ASYNC110
+                    await asyncio.sleep(ACCESS_POLL_S)
+        except TimeoutError:
+            behind = sorted(self._list_gateways_behind(nodes, epoch))
+            names = [node.name for each in behind[:5] if (node := self._state.nodes.get(each))]
+            raise build_old_password_error(secret, names) from None
 
     def get_gateway_wait_s(self, node: NodeId) -> float:
         """Return the time that a large cluster's gateway has left to connect to this leader, unless it already has."""

@@ -43,14 +43,15 @@ from swarmbus.spec.stack.build import ImageBuildOptions
 
 async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], is_app: bool) -> None:
     """Warn about secret files that aren't uploaded, and about uploaded SQLite databases, whose changes won't persist."""
-    folders = dict.fromkeys((each.folder, each.include) for each in builds.values() if each.folder is not None)
-    for folder, include in folders:
-        if names := await asyncio.to_thread(source_files.list_excluded_secret_files, folder, include):
+    selections = dict.fromkeys((x.folder, x.include, x.secret_files) for x in builds.values() if x.folder is not None)
+    for selection in selections:
+        if names := await asyncio.to_thread(source_files.list_excluded_secret_files, *selection):
             listed = source_files.format_names(names)
             context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
             context.output.print_to_stderr(
                 "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "
-                "to upload it (except .env); a build reads the file only if Git tracks it"
+                "to upload it (except .env); a build reads the file only if Git tracks it, and the stack doesn't "
+                "declare it as a secret or env file"
             )
             if any(name.rpartition("/")[2] in sensitive_files.REGISTRY_FILES for name in names):
                 context.output.print_to_stderr(
@@ -58,7 +59,7 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
                     "credential with a variable such as ${NPM_TOKEN}"
                 )
         # The nodes report which databases an application really writes.
-        if not is_app and (names := await asyncio.to_thread(source_files.find_sqlite_databases, folder, include)):
+        if not is_app and (names := await asyncio.to_thread(source_files.find_sqlite_databases, *selection)):
             listed = ", ".join(names[: source_files.REPORTED_MAX])
             context.output.print_to_stderr(
                 f"warning: each new version starts with the local copy of {listed}, and loses data written in the cluster"

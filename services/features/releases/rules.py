@@ -72,6 +72,14 @@ def _may_restore_operator_spec(view: StoreView, service: Service) -> bool:
     return is_in_doubt or any(each.author is not None for each in records)
 
 
+def _get_watch_period(view: StoreView, service: Service) -> float:
+    # Most managers never run a canary, so they don't load its checks.
+    from swarmbus.features.releases.core.canary_checks import find_check_plan  # noqa: PLC0415
+    from swarmbus.features.releases.core.rollout.limits import get_watch_period  # noqa: PLC0415
+
+    return get_watch_period(service.spec, find_check_plan(view, service))
+
+
 PART = RulesPart(
     reserved_labels={
         ATTACHMENTS_LABEL: ON_SERVICES,
@@ -87,5 +95,6 @@ PART = RulesPart(
     replaces_broken_version=_replaces_broken_version,
     may_restore_operator_spec=_may_restore_operator_spec,
     list_traffic_holds=read_holds,
+    get_watch_period=_get_watch_period,
     stack_history=ReleaseHistory(),
 )

@@ -16,7 +16,7 @@ from enum import Enum, auto
 
 from msgspec import Struct
 
-from swarmbus.kit.errors import SwarmError, Unavailable
+from swarmbus.kit.errors import ErrorReason, SwarmError, Unavailable
 from swarmbus.kit.model.backoff import back_off_s
 
 PAUSE_FIRST_S = 0.05
@@ -67,7 +67,7 @@ def decide_retry_action(attempt: FailedAttempt, *, origin: RequestOrigin, may_re
     error = attempt.error
     if not isinstance(error, Unavailable) or origin in {RequestOrigin.NODE, RequestOrigin.MANAGER_GATEWAY}:
         return ReturnError()
-    if error.details.maybe_executed and not may_repeat:
+    if error.details.reason == ErrorReason.SUPERSEDED or (error.details.maybe_executed and not may_repeat):
         return ReturnError()
     leader = error.details.leader
     if not attempt.forwarded_to and leader and leader != local_id:

@@ -110,6 +110,8 @@ class PortSettings(NamedTuple):
     policy: HttpPolicySettings | None = None
     task_options: list[PortSettings] = []
     """See ``Route.task_options``."""
+    local_addresses: list[str] | None = None
+    """The addresses of this node that clients may connect to. None allows all."""
 
 
 class RouteScaling(NamedTuple):

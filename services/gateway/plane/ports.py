@@ -4,6 +4,8 @@ Invariants:
 - No single port can use all of the worker's connection capacity.
 - Existing connections to a task stay open when the task is removed from a route, unless the route leads only to the
   lease holder.
+- A connection that new access controls wouldn't admit is closed before the route table is acknowledged. Only
+  maintenance mode has a grace period.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from typing import TYPE_CHECKING
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficCounters, TrafficSample
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker, Listener
 from swarmbus.gateway.plane.load_balancing.dialer import TaskProbe
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
@@ -56,7 +59,7 @@ The leader waits equally long for those gateways before it stops a task, so no o
 """
 MAINTENANCE_SWEEP_S = 0.25
 MAINTENANCE_GRACE_S = 5.0
-"""How long a busy TCP connection stays open after its port has entered maintenance mode."""
+"""How long a busy connection stays open after its port has entered maintenance mode."""
 CHECK_LOST_S = 2.0
 AWAITING_MAX = 1024
 GONE_MAX = 4096
@@ -77,6 +80,8 @@ class PublishedPortTable:
         self._traffic: dict[str, TrafficCounters] = {}
         """The counters of each service that has a route or unreported traffic, by its ID."""
         self._closes_lost = False
+        self._may_deny_clients = False
+        """Whether the access controls may have changed since the open connections were last checked."""
         self._suspect_nodes: set[str] = set()
         self._policies: PolicyResources | None = None
         self._awaiting_route = RouteWaitQueue(loop, self._reject_relayed_connection)
@@ -95,6 +100,8 @@ class PublishedPortTable:
             settings = before
         self._apply_scaling(published, scaling, is_redirect=bool(settings.https_port))
         published.configure(settings)
+        published.is_routed, published.service_id = True, scaling.service_id
+        self._may_deny_clients |= settings is not before
         published.policy = self._build_request_policy(published, targets)
         if settings.tls_ends or published.pool.targets.keys() != {target.task_id for target in targets}:
             published.unserved = ""
@@ -116,10 +123,14 @@ class PublishedPortTable:
         if scaling.holder_id not in {None, previous_holder_id}:
             others = (each for each in self._removed_targets if each.task_id != scaling.holder_id)
             self.connections.reset_connections_to({each for each in others if each.route_key == key})
-        if _is_in_maintenance(settings) and not _is_in_maintenance(before):
+        if not _is_in_maintenance(settings):
+            published.maintenance_deadline = float("inf")
+        elif not _is_in_maintenance(before):
+            published.maintenance_deadline = self._loop.now + MAINTENANCE_GRACE_S
+            self._loop.call_later(MAINTENANCE_GRACE_S, self._abort_denied_connections)
             keys, flows = {key, route_key_to_port_key(key)}, self.connections.flows
             direct = (x for x in flows if isinstance(x, TcpProxyFlow) and x.is_counted and x.published.key in keys)
-            self._close_tcp_connections(dict.fromkeys(direct, -1), self._loop.now + MAINTENANCE_GRACE_S)
+            self._close_idle_tcp_connections(dict.fromkeys(direct, -1), published.maintenance_deadline)
         self._schedule_dead_host_check()
         self._release_idle_connections(published, [*removed, *published.pool.targets.values()])
         self.connections.awaiting_tasks.held.on_route_changed(published)
@@ -128,9 +139,11 @@ class PublishedPortTable:
 
     @contextmanager
     def updating_routes(self) -> Iterator[None]:
-        """Enclose the changes of one route table, and then close the HTTP connections that they made obsolete."""
+        """Enclose the changes of one route table, and then close the connections that they deny or made obsolete."""
         before = [(port, _describe_http_entry(port)) for port in self._ports.values() if port.open]
         yield
+        if self._may_deny_clients:
+            self._abort_denied_connections()
         for port, entry in before:
             if entry is not None and entry != _describe_http_entry(port):
                 self._close_http_connections(port)
@@ -143,6 +156,7 @@ class PublishedPortTable:
         published = self._ports.get(key)
         if published is None:
             return
+        published.is_routed, self._may_deny_clients = False, True
         self._release_service(published)
         published.configure_scaling(_NO_SCALING, TrafficCounters())
         removed = published.pool.replace([], self._loop.now, published.load_balancing_policy)
@@ -336,20 +350,25 @@ class PublishedPortTable:
             if flow.published is port and isinstance(flow, Http1Flow | Http2Flow):
                 self._loop.run_catching_errors(flow.close)
 
-    def _close_tcp_connections(self, transferred: dict[TcpProxyFlow, int], deadline: float) -> None:
+    def _abort_denied_connections(self) -> None:
+        self._may_deny_clients = False
+        review, flows = AccessReview(self._ports.values(), self._loop.now), self.connections.flows
+        for flow in list(flows):
+            if flow in flows:
+                self._loop.run_catching_errors(flow.abort_if_denied, review)
+
+    def _close_idle_tcp_connections(self, transferred: dict[TcpProxyFlow, int], deadline: float) -> None:
         """Close the connections from before a port served HTTP, whose requests would bypass maintenance mode.
 
         ``transferred`` has their byte counts at the last sweep. An idle connection is assumed to be between requests.
         """
+        if self._loop.now >= deadline:
+            return
         for flow, count in transferred.items():
-            if flow not in self.connections.flows:
-                continue
-            if self._loop.now >= deadline:
-                self._loop.run_catching_errors(flow.abort)
-            elif flow.bytes_transferred == count and not flow.awaits_response:
+            if flow in self.connections.flows and flow.bytes_transferred == count and not flow.awaits_response:
                 self._loop.run_catching_errors(flow.close)
         if left := {flow: flow.bytes_transferred for flow in transferred if flow in self.connections.flows}:
-            self._loop.call_later(MAINTENANCE_SWEEP_S, partial(self._close_tcp_connections, left, deadline))
+            self._loop.call_later(MAINTENANCE_SWEEP_S, partial(self._close_idle_tcp_connections, left, deadline))
 
     def _get_or_create_port(self, key: str) -> PublishedPort:
         """Return the port with this key, creating one without tasks if necessary."""

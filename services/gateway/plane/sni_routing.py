@@ -20,6 +20,7 @@ from swarmbus.gateway.core.load_balancing import client_hello, proxy_protocol
 from swarmbus.gateway.core.load_balancing.client_hello import HELLO_BYTES_MAX, InvalidClientHello
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, InvalidHeader
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow
@@ -58,6 +59,17 @@ class TlsHandshake:
 
     def start(self) -> None:
         self._connections.loop.watch_fd(self._client.fileno(), self._on_event, BOTH_ON_EDGE)
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        """Check the client of a service without HTTP, which has no later check."""
+        is_admitted = self._tls is not None and not self._is_acme_challenge
+        is_raw = not self._service.settings.http_head_bytes_max
+        if (
+            is_admitted
+            and is_raw
+            and review.denies(self._service, lambda _: self._source.host, self._client.getsockname()[0])
+        ):
+            self.abort()
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         """Do nothing, because no task is selected yet."""

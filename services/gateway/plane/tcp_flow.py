@@ -21,6 +21,7 @@ from swarmbus.gateway.core.load_balancing import proxy_protocol
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address, InvalidHeader
 from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.dialer import BackendDialer
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
@@ -118,6 +119,12 @@ class TcpProxyFlow(BackendDialer):
         """Count the connection as load, and connect to a task. The client must have passed the access controls."""
         self._meter.start(self.published.traffic)
         self.dial()
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        address = self._source.host if self._header_timer is None else ""
+        # A relayed connection is checked by the gateway that its client connected to.
+        if self._only is None and review.denies(self.published, lambda _: address, self._original_destination.host):
+            self.abort()
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         if self._target in targets:

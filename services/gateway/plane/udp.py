@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.mesh.connector import RelayHeader
@@ -354,6 +355,11 @@ class UdpSession:
             )
         target.switch_to_alternate_address()
         self.close()
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        # A session ends with its listener, so its destination needs no check.
+        if self.is_counted and review.denies(self.published, lambda _: self.source.client[0], ""):
+            self.abort()
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         if self.target in targets:

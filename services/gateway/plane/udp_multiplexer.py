@@ -20,6 +20,7 @@ from collections.abc import Callable, Container
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.dialer import BackendDialer
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
@@ -308,6 +309,9 @@ class IncomingUdpTunnel:
         self._connections.remove(self)
         for session in list(self._channels.values()):
             session.close()
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        """Do nothing, because the gateway that a client connected to checks it."""
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         """Do nothing, because each session is tracked separately."""

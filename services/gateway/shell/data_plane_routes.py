@@ -52,6 +52,7 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> messages.Po
         is_uncertified=route.is_uncertified,
         allow=list(ingress.allow),
         task_options=[to_data_plane_route(each, node_id, workers).settings for each in versions],
+        local_addresses=(list(ingress.addresses) or None) if route.nodes is None or node_id in route.nodes else [],
     )
     if http is not None:
         settings = settings._replace(

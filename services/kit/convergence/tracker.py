@@ -153,8 +153,8 @@ class Convergence:
         elif head.status.state == TaskState.COMPLETE:
             reason = ""  # The slot has completed, so don't show the errors of its earlier tasks.
         else:
-            errors = (task.status.error for task in group if task.status.error and self.has_current_spec(task))
-            reason = next(errors, "") or ("" if status_reason.code is ReasonCode.NONE else head.status.message)
+            error = _find_latest_error(group) if self.has_current_spec(head) else ""
+            reason = error or ("" if status_reason.code is ReasonCode.NONE else head.status.message)
         return SlotProgress(
             slot=head.slot,
             node_id=head.node_id,
@@ -272,7 +272,7 @@ class Convergence:
         is_replaced = not head.status.state.terminal
         if count < ATTEMPTS_MAX and not (is_replaced and is_crash_loop(self._service.spec.task, failures, count)):
             return ""
-        why = next((task.status.error for task in (*group, *failures[-1:]) if task.status.error), _CLEAN_EXIT_HINT)
+        why = next((task.status.error for task in (*group[:2], *failures[-1:]) if task.status.error), _CLEAN_EXIT_HINT)
         return f"a task exited {count} times in a row and is being restarted: {why}"
 
     def _has_finished(self, groups: tuple[Group, ...]) -> bool:
@@ -329,6 +329,15 @@ def _count_restarts(policy: RestartPolicy, group: Group) -> int:
     ended_at = head.status.applied_at or head.status.timestamp
     since = ended_at - policy.window_s if policy.window_s else 0.0
     return sum(created_at >= since for created_at in same[1:])
+
+
+def _find_latest_error(group: Group) -> str:
+    """Return the error of a slot's task, or of the task that it retries.
+
+    A rollback restores an earlier template under a new version, so only the version identifies the update.
+    """
+    attempts = [task for task in group if task.spec_version == group[0].spec_version]
+    return next((task.status.error for task in attempts[:2] if task.status.error), "")
 
 
 def _has_failed(task: Task) -> bool:

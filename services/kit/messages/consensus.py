@@ -8,6 +8,7 @@ authenticated peer, and is never taken from a field.
 
 from __future__ import annotations
 
+from swarmbus.kit.errors import Details, ErrorReason, Unavailable
 from swarmbus.kit.messages.method import MANAGERS, Call, Cast, Feed, Owner
 from swarmbus.kit.model.value import Value
 
@@ -47,7 +48,11 @@ COMPARE_MEMBERSHIP = Call(
     timeout_s=2.0,
 )
 SUPERSEDED_REMEDY = "run `swarmctl why` on a manager of the new cluster"
-SUPERSEDED_MESSAGE = f"a new cluster was forced without this manager: {SUPERSEDED_REMEDY}"
+
+
+def build_superseded_error() -> Unavailable:
+    message = f"a new cluster was forced without this manager: {SUPERSEDED_REMEDY}"
+    return Unavailable(message, Details(reason=ErrorReason.SUPERSEDED))
 
 
 class SnapshotRequest(Value, frozen=True, kw_only=True):

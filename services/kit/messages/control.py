@@ -179,6 +179,11 @@ class DepartReply(Value, frozen=True, kw_only=True):
     """A description of the bind mounts that services last used on the removed node."""
     image_copies: ImageCopyState = ""
     """While this is ``copying``, the drain hasn't started."""
+    lineage: str | None = None
+    """See ``RaftStatus.get_lineage_for``."""
+
+
+ALL_PROTECTIONS = "*"
 
 
 class CreateServiceRequest(Order, frozen=True, kw_only=True):
@@ -186,6 +191,8 @@ class CreateServiceRequest(Order, frozen=True, kw_only=True):
 
     spec: ServiceSpec
     request_id: str = ""
+    dropped_protections: tuple[str, ...] = ()
+    """The options that a port may lose if the service takes it over in its stack. ``*`` matches every option."""
 
 
 class UpdateServiceRequest(Order, frozen=True, kw_only=True):

@@ -118,6 +118,8 @@ GET_SECRET = declare_user_query("control.get_secret", GetRequest, SecretReply)
 CREATE_SECRET = declare_user_write("control.create_secret", CreateSecretRequest, SecretReply)
 UPDATE_SECRET = declare_user_write("control.update_secret", UpdateSecretRequest, SecretReply)
 REMOVE_SECRET = declare_user_write("control.remove_secret", RemoveSecretRequest, Empty)
+ACCESS_WAIT_S = 25.0
+"""How long the rotation of a port's passwords waits for gateways. It is enough for a node to restart."""
 ROTATE_SECRET = declare_user_write("control.rotate_secret", RotateSecretRequest, Rotation)
 LIST_CONFIGS = declare_user_list("control.list_configs", ListRequest, ConfigList)
 GET_CONFIG = declare_user_query("control.get_config", GetRequest, ConfigReply)

@@ -7,6 +7,8 @@ session ID.
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 from swarmbus.kit.messages import method
 from swarmbus.kit.messages.exec import ExecRequest
 from swarmbus.kit.messages.host_usage import DiskUsage as DiskUsage
@@ -98,6 +100,8 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     storage_questions: tuple[StorageQuestion, ...] = ()
     has_sites: bool = False
     """Whether a worker is behind NAT, so that this node must run its tunnel. Every message has the current value."""
+    lineage: str | None = None
+    """See ``RaftStatus.get_lineage_for``. Every message has the current value."""
 
 
 class Heartbeat(Value, frozen=True, kw_only=True):
@@ -156,6 +160,17 @@ class AwayNotice(Value, frozen=True, kw_only=True):
     """
 
 
+class PortAccess(StrEnum):
+    """The clients that connect to a task's port."""
+
+    MESH = "mesh"
+    """Only the gateway on the task's node needs to."""
+    RESTRICTED = "restricted"
+    """Only the gateway on the task's node may, because it enforces access controls."""
+    LISTED = "listed"
+    """Service discovery sends other hosts to it."""
+
+
 class AssignedTask(Value, frozen=True, kw_only=True):
     """A task that is assigned to this node. The spec of each version is sent only once."""
 
@@ -186,6 +201,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """The sources of the bind mounts that the service has used on any node, each with the time of that use."""
     unpinned_directories: tuple[str, ...] = ()
     """The sources of the bind mounts that may lose their data. The task's spec can have an older setting."""
+    port_access: dict[str, PortAccess] = {}
+    """By target port, such as ``80/tcp``. It is set only for a node without a firewall for task ports."""
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):

@@ -158,6 +158,14 @@ class RaftStatus(Value, frozen=True, kw_only=True):
     """Whether a new cluster was forced without this member, which therefore never votes or serves its store again."""
     former_managers: tuple[NodeId, ...] = ()
     """The nodes that a forced new cluster dropped, and that haven't connected with a new store since."""
+    demoted_managers: tuple[NodeId, ...] = ()
+    """The nodes whose ordinary removal from Raft is on record."""
+    lineage: str = ""
+    """The ID of the last forced new cluster, if any. A cluster has every committed write of its own lineage."""
+
+    def get_lineage_for(self, node_id: NodeId) -> str | None:
+        """Return the lineage of a store that a node can safely delete, or None if it must keep any store."""
+        return self.lineage if node_id in self.demoted_managers else None
 
 
 class Barrier(Value, frozen=True, kw_only=True):

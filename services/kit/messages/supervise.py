@@ -108,6 +108,8 @@ class NodeReport(Value, frozen=True, kw_only=True):
     """The problem that the leader reports for this node. Empty means no problem, and None means no change."""
     has_alerts: bool | None = None
     """Whether any alert exists, so that a manager needs the alerts process; None means no change."""
+    lineage: str | None = None
+    """Reported with ``role``. See ``RaftStatus.get_lineage_for``."""
 
 
 class StartProcessRequest(Value, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from swarmbus.kit.model.value import Value
 
 DIRECTORIES_KIND: Final = "swarmbus-directories"
 OPERATOR_VOLUMES_KIND: Final = "swarmbus-operator-volumes"
+VOLUME_OWNERS_KIND: Final = "swarmbus-volume-owners"
 GRANTS_KIND: Final = "swarmbus-dropped-grants"
 STARTED_VERSIONS_KIND: Final = "swarmbus-started-versions"
 LEASES_KIND: Final = "swarmbus-leases"
@@ -16,12 +17,15 @@ SIGN_INS_KIND: Final = "swarmbus-sign-ins"
 HOSTNAMES_KIND: Final = "swarmbus-reserved-hostnames"
 OPERATIONS_KIND: Final = "swarmbus-operations"
 RESTORED_HOSTS_KIND: Final = "swarmbus-restored-hosts"
+RELEASED_PORTS_KIND: Final = "swarmbus-released-ports"
 LEADER_KINDS: Final = frozenset(
     {
         DIRECTORIES_KIND,
         OPERATOR_VOLUMES_KIND,
+        VOLUME_OWNERS_KIND,
         GRANTS_KIND,
         STARTED_VERSIONS_KIND,
+        RELEASED_PORTS_KIND,
         LEASES_KIND,
         SIGN_INS_KIND,
         HOSTNAMES_KIND,

@@ -7,14 +7,15 @@ removes none.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import product
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.ingress import LABELS, is_tls
-from swarmbus.kit.model.networking.port_coverage import cover_port, list_written_ports
-from swarmbus.kit.model.networking.port_policies import format_access_options, list_access_controls
+from swarmbus.kit.model.networking.port_coverage import list_covered_ports, list_written_ports
+from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
@@ -52,11 +53,17 @@ class ProtectionChange(NamedTuple):
 
 
 def format_protections(port: PortConfig) -> dict[str, str]:
-    """Return the protections that gateways enforce on a port, with their values."""
+    """Return the protections of a port, with their values. Host mode bypasses the gateways, and leaves only one."""
     ingress = port.ingress
     options = {"node": ",".join(sorted(ingress.nodes)), "tls": "true" if is_tls(ingress) else ""}
     found = format_access_options(ingress) | {name: value for name, value in options.items() if value}
-    return found if port.publish_mode is PublishMode.INGRESS else {}
+    is_host_mode = port.publish_mode is PublishMode.HOST
+    return {name: value for name, value in found.items() if name == "address" or not is_host_mode}
+
+
+def list_enforced_ports(spec: ServiceSpec) -> list[PortConfig]:
+    """Return a spec's ports, each with the controls of its target, and without the addresses that restrict nothing."""
+    return _without_ignored_addresses(spec, list_covered_ports(spec))
 
 
 def list_changed_protections(old: ServiceSpec, new: ServiceSpec) -> list[ProtectionChange]:
@@ -75,16 +82,16 @@ def list_removed_protections(old: ServiceSpec, new: ServiceSpec) -> list[Protect
     return list(dict.fromkeys(each for pair in pairs for each in _list_removals(*pair)))
 
 
-def list_protections_lost_in_move(old: ServiceSpec, taker: ServiceSpec) -> list[ProtectionChange]:
+def is_taken_over(held: PortConfig, ports: Iterable[PortConfig]) -> bool:
+    """Return whether one of these ports can be published only instead of ``held``."""
+    same = (each for each in ports if (each.published_port, each.protocol) == (held.published_port, held.protocol))
+    return bool(held.published_port) and any(find_port_sharing_conflict(held, each) for each in same)
+
+
+def list_protections_lost_in_move(covered: Iterable[PortConfig], taker: ServiceSpec) -> list[ProtectionChange]:
     """Return the protections that are missing on the ports that another service takes over."""
-    return [
-        change
-        for held in _list_covered_ports(old)
-        for wanted in _list_covered_ports(taker)
-        if held.published_port and (held.published_port, held.protocol) == (wanted.published_port, wanted.protocol)
-        if find_port_sharing_conflict(held, wanted)
-        for change in _list_removals(held, wanted)
-    ]
+    pairs = product(covered, list_enforced_ports(taker))
+    return [each for held, wanted in pairs if is_taken_over(held, [wanted]) for each in _list_removals(held, wanted)]
 
 
 def build_removal_error(service: str, removed: Iterable[ProtectionChange]) -> FailedPrecondition:
@@ -96,13 +103,11 @@ def build_removal_error(service: str, removed: Iterable[ProtectionChange]) -> Fa
     )
 
 
-def take_drop_label(spec: ServiceSpec, old: ServiceSpec) -> tuple[ServiceSpec, bool]:
-    """Return a spec without ``DROP_LABEL``, and whether that label names every protection that the spec removes."""
+def take_drop_label(spec: ServiceSpec) -> tuple[ServiceSpec, tuple[str, ...]]:
+    """Return a spec without ``DROP_LABEL``, and the protections that the label names."""
     labels = dict(spec.annotations.labels)
-    if (text := labels.pop(DROP_LABEL, None)) is None:
-        return spec, False
-    named = {each.strip() for each in text.split(",")}
-    return _with_labels(spec, labels), all(each.option in named for each in list_removed_protections(old, spec))
+    named = tuple(filter(None, map(str.strip, labels.pop(DROP_LABEL, "").split(","))))
+    return _with_labels(spec, labels), named
 
 
 def keep_protections(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
@@ -136,18 +141,12 @@ class _Pair(NamedTuple):
     result: PortConfig
 
 
-def _list_covered_ports(spec: ServiceSpec) -> list[PortConfig]:
-    ports = list_written_ports(spec)
-    guarded = [each for each in ports if list_access_controls(each.ingress)]
-    return [cover_port(each, guarded) for each in ports]
-
-
 def _pair_ports(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Pair]:
     """Match each new port with the old ports that it replaces: by both numbers, by one, or else the unmatched ones."""
-    own = list_written_ports(old)
-    if not any(map(format_protections, own)) or own == list_written_ports(new):
+    own, written = (_without_ignored_addresses(each, list_written_ports(each)) for each in (old, new))
+    if not any(map(format_protections, own)) or own == written:
         return
-    before, after = _list_covered_ports(old), _list_covered_ports(new)
+    before, after = list_enforced_ports(old), list_enforced_ports(new)
     known = {_identify(port): index for index, port in enumerate(before)}
     sources = {at: [known[_identify(port)]] for at, port in enumerate(after) if _identify(port) in known}
     gone = sorted(set(range(len(before))).difference(*sources.values()))
@@ -158,6 +157,16 @@ def _pair_ports(old: ServiceSpec, new: ServiceSpec) -> Iterator[_Pair]:
             if at not in sources and (found := [x for x in same if key is None or key(before[x]) == key(port)]):
                 sources[at] = found
     yield from (_Pair(each, own[each], before[each], at, after[at]) for at in sources for each in sources[at])
+
+
+def _without_ignored_addresses(spec: ServiceSpec, ports: list[PortConfig]) -> list[PortConfig]:
+    """In host mode, a task that shares the host's network chooses its own addresses."""
+    if spec.task.driver == "docker" and spec.task.driver_options.get("network") != "host":
+        return ports
+    return [
+        replace(port, ingress=replace(port.ingress, addresses=())) if port.publish_mode is PublishMode.HOST else port
+        for port in ports
+    ]
 
 
 def _identify(port: PortConfig) -> tuple[object, ...]:

@@ -16,7 +16,7 @@ from swarmbus.operations.provision.remote_host import RemoteHost
 
 _CONSEQUENCES: Final = {
     "bwrap": "a root node rejects native processes, and any other node doesn't isolate them",
-    "nft": "task ports are open to other hosts, and overlay networks are unavailable",
+    "nft": "ports of native processes are open to other hosts, and overlay networks are unavailable",
     "ip": "overlay networks are unavailable",
     "conntrack": "connections to a lost task on an overlay network are not reset",
     "tar": "`swarmctl cp` doesn't work for native processes",

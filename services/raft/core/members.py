@@ -73,6 +73,8 @@ class MembershipConfiguration(Value, frozen=True, kw_only=True):
     removed: dict[NodeId, MemberRecord] = {}
     forced_count: int = 0
     """The number of times that a new cluster was forced, each of which may have lost committed entries."""
+    lineage: str = ""
+    """The ID of the last forced new cluster, if any. A cluster has every committed entry of its own lineage."""
 
     @property
     def ids(self) -> frozenset[NodeId]:
@@ -106,7 +108,8 @@ class MembershipConfiguration(Value, frozen=True, kw_only=True):
         while len(removed) > REMOVED_MAX:
             del removed[next(iter(removed))]
         forced_count = self.forced_count + change.is_counted
-        return MembershipConfiguration(members=members, removed=removed, forced_count=forced_count)
+        lineage = f"{forced_count}/{change.member.incarnation}" if change.is_counted else self.lineage
+        return MembershipConfiguration(members=members, removed=removed, forced_count=forced_count, lineage=lineage)
 
 
 class MembershipHistory:

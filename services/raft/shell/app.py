@@ -93,6 +93,7 @@ class RaftApp:
         self._tasks.spawn("own record", self._registration.keep_member_record_updated())
         self._tasks.spawn("registration", self._registration.run())
         self._tasks.spawn("removal", self._removal.run())
+        self._tasks.spawn("lineage", self._removal.record_lineage())
         self._tasks.spawn("lock", sync_key_file_with_autolock(keys, self.snapshots, self.driver, self._runtime.node))
         self._log.info(
             "Raft store started", members=len(self.member.member_ids), index=recovered.log.entries.last_index

@@ -50,6 +50,8 @@ RETRY_S = 1.0
 """The delay before a manager that didn't respond is contacted again."""
 REPEAT_S = 60.0
 """The delay before a manager that responded is contacted again."""
+LINEAGE = "lineage"
+"""The file that has the store's lineage, unless that is empty."""
 
 
 class _StoredRemoval(msgspec.Struct, frozen=True):
@@ -118,6 +120,18 @@ class RemovalDetector:
             for record in self._list_due_contacts():
                 self._contact_at[record.node_id, record.raft_addr] = float("inf")
                 self._tasks.spawn(f"contact {record.node_id}", self._contact(record))
+
+    async def record_lineage(self) -> None:
+        """Keep the store's lineage in a plain file, with which the supervisor decides whether to delete the store."""
+        log, stored = self._member.log, ""
+
+        def has_changed() -> bool:
+            return log.membership.latest.lineage != stored
+
+        while True:
+            await self._driver.until(has_changed)
+            stored = log.membership.latest.lineage
+            self._disk.write_atomic(self._directory / LINEAGE, stored.encode())
 
     def _list_due_contacts(self) -> list[MemberRecord]:
         member, now = self._member, self._member.clock.monotonic()

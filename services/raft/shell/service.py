@@ -181,6 +181,10 @@ class StoreService:
             managers=tuple(sorted(self._machine.managers)) if member.is_caught_up else (),
             forced_count=member.log.membership.latest.forced_count,
             forced_at=self._forced_at,
+            lineage=member.log.membership.latest.lineage,
+            demoted_managers=tuple(
+                each.node_id for each in member.log.membership.latest.removed.values() if each.may_return
+            ),
             is_superseded=member.removal is Removal.SUPERSEDED,
             former_managers=tuple(
                 dropped.node_id

@@ -6,14 +6,14 @@ import argparse
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.networking.ingress import to_stored_label_key
+from swarmbus.kit.model.networking.ingress import effective_port, get_certificate_hostnames, to_stored_label_key
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     GenericResource,
@@ -31,12 +31,12 @@ from swarmbus.spec.text_files import read_user_file
 ItemT = TypeVar("ItemT")
 
 
-def check_port_removals(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> None:
+def check_port_removals(reading: ErrorCollector, ports: Sequence[PortConfig], flags: argparse.Namespace) -> None:
     """Reject a removal that matches only a published port, because that port would stay open."""
-    targets = {(port.target_port, port.protocol) for port in spec.endpoint.ports}
+    targets = {(port.target_port, port.protocol) for port in ports}
     for removed in ErrorCollector().parse_each(parsing.port, flags.publish_rm, "--publish-rm"):
         number = removed.published_port or removed.target_port
-        meant = next((port for port in spec.endpoint.ports if port.published_port == number), None)
+        meant = next((port for port in ports if port.published_port == number), None)
         if meant is not None and (removed.target_port, removed.protocol) not in targets:
             suffix = "" if meant.protocol is Protocol.TCP else f"/{meant.protocol}"
             hint = f"use --publish-rm {meant.target_port}{suffix}"
@@ -46,6 +46,7 @@ def check_port_removals(reading: ErrorCollector, spec: ServiceSpec, flags: argpa
 def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> ServiceSpec:
     """Return the spec with the additions and removals from the flags applied."""
     ports = parsing.combine_listen_addresses(chain(*reading.parse_each(parsing.ports, flags.publish_add, "--publish")))
+    ports = tuple(_with_existing_certificate(port, spec) for port in ports)
     removed_keys = {
         (port.target_port, port.protocol) for port in reading.parse_each(parsing.port, flags.publish_rm, "--publish-rm")
     }
@@ -68,6 +69,20 @@ def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse
         task=_apply_task_list_flags(reading, spec.task, flags),
         metrics=_apply_key_value_flags(reading, spec.metrics, flags, "metric"),
     )
+
+
+def _with_existing_certificate(port: PortConfig, spec: ServiceSpec) -> PortConfig:
+    """Make ``tls=auto`` use the certificate that the service has for a host. HTTPS would fail until another is issued."""
+    if not port.ingress.tls_auto or port.ingress.tls_secret:
+        return port
+    labels = spec.annotations.labels
+    added = effective_port(port, labels).ingress
+    hosts = set(get_certificate_hostnames(added))
+    existing = (effective_port(each, labels).ingress for each in spec.endpoint.ports)
+    secrets = [x.tls_secret for x in existing if x.tls_auto and hosts.intersection(get_certificate_hostnames(x))]
+    if not secrets or added.tls_secret in secrets:
+        return port
+    return replace(port, ingress=replace(port.ingress, tls_secret=secrets[0]))
 
 
 def _port_identity_key(port: PortConfig) -> tuple[int, int, Protocol, PublishMode]:

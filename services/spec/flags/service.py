@@ -17,6 +17,7 @@ from swarmbus.kit.model.specs import (
     ContainerSpec,
     Global,
     GlobalJob,
+    PortConfig,
     Replicated,
     ReplicatedJob,
     ServiceMode,
@@ -56,11 +57,17 @@ def build_spec_from_create_flags(flags: argparse.Namespace, known: ObjectIdsByNa
 
 
 def apply_update_flags(
-    spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName = NO_KNOWN_IDS
+    spec: ServiceSpec,
+    flags: argparse.Namespace,
+    known: ObjectIdsByName = NO_KNOWN_IDS,
+    allocated: tuple[PortConfig, ...] = (),
 ) -> ServiceSpec:
-    """Return the spec with the ``service update`` flags applied. Raises InvalidArgument with all errors."""
+    """Return the spec with the ``service update`` flags applied. Raises InvalidArgument with all errors.
+
+    ``allocated`` has the service's ports with the numbers that the cluster chose.
+    """
     reading = ErrorCollector()
-    check_port_removals(reading, spec, flags)
+    check_port_removals(reading, (*spec.endpoint.ports, *allocated), flags)
     forced = replace(spec.task, force_update=spec.task.force_update + bool(flags.force))
     return _apply_service_flags(
         reading, replace(spec, mode=_apply_replica_flags(reading, spec.mode, flags), task=forced), flags, known

@@ -105,6 +105,7 @@ def _read_project(entry: YamlElement, fields: Mapping[str, YamlElement], directo
     found: dict[str, str] = {}
     for item, path in paths:
         where = item.source_location
+        stack.secret_files.add(path)
         found |= read_env_file(
             stack.reader, path, where, entry.environment, stack.reading, unset=stack.unset, earlier=found
         )

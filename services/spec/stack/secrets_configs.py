@@ -70,7 +70,7 @@ def _parse_secret_or_config(noun: str, key: str, element: YamlElement, stack: st
     elif not driver.name and len(sources) != 1:
         element.add_error("must have exactly one of file, environment, or content", hint="or set external: true")
     before = len(element.stack.reading.problems)
-    data = _load_content(fields, sources[0]) if sources and not driver.name else b""
+    data = _load_content(noun, fields, sources[0]) if sources and not driver.name else b""
     labels = {**read_labels(fields.get("labels")), label: stack}
     templating = get_text_or_empty(fields.get("template_driver"))
     if templating not in {"", GOLANG}:
@@ -98,7 +98,7 @@ def _parse_secret_driver(fields: Mapping[str, YamlElement]) -> DriverConfig:
     return DriverConfig(name=name, options={key: value.as_text() for key, value in options.items()})
 
 
-def _load_content(fields: Mapping[str, YamlElement], source: str) -> bytes:
+def _load_content(noun: str, fields: Mapping[str, YamlElement], source: str) -> bytes:
     element = fields[source]
     given = element.as_text()
     if source == "content":
@@ -108,6 +108,8 @@ def _load_content(fields: Mapping[str, YamlElement], source: str) -> bytes:
             element.add_error("the variable is not set", given)
         return element.environment.get(given, "").encode()
     path = element.resolve_path(given, "put the data in content:, or create the object first and set external: true")
+    if path is not None and noun == "secret":
+        element.stack.secret_files.add(path)
     try:
         return b"" if path is None else element.stack.reader.read_bytes(path)
     except OSError as error:

@@ -105,6 +105,8 @@ class StackParseContext(Struct, frozen=True, kw_only=True):
     """Warnings about ignored keys, with their locations."""
     differences: list[str] = field(default_factory=list)
     """Notes about values that ``docker stack deploy`` reads differently."""
+    secret_files: set[Path] = field(default_factory=set)
+    """The files of secrets and environment variables."""
     substitutions: dict[str, Substitution] = field(default_factory=dict)
     """The scalars that errors must not quote, by location."""
 

@@ -7,6 +7,7 @@
   options.json      0600   the options that the node remembers
   certificates/     0755   swarm-root-ca.crt, swarm-node.crt, swarm-node.key (0600)
   raft/             0700   the store of a manager
+  raft.old*/        0700   stores that a forced new cluster replaced
   metrics/          0700   the metrics history of a manager
   worker/           0700   the agent's tasks
   run/              0700   sockets of the node's processes
@@ -36,8 +37,8 @@ DIRECTORIES = (("certificates", 0o755), ("raft", 0o700), ("worker", 0o700), ("ru
 DRIVERS = ("volume-drivers", "secret-drivers", "dns-drivers")
 """The directories in which the user installs driver executables for the node to run."""
 
-REMOVED, SUPERSEDED = "removed", "superseded"
-"""The files in ``raft/`` that record an ordinary removal, and that a new cluster was forced without this manager."""
+LINEAGE, SUPERSEDED = "lineage", "superseded"
+"""The files in ``raft/`` that identify the last forced new cluster, and record that one was forced without this manager."""
 
 VOLUMES = "volumes"
 """The subdirectory of ``worker/`` that holds the data of named volumes."""
@@ -57,6 +58,7 @@ class Layout:
         self.state_file = state_dir / "state.json"
         self.left_marker = state_dir / "left-cluster"
         self._raft = state_dir / "raft"
+        self._partial_copy = state_dir / ".half-raft.old"
         self._metrics = state_dir / "metrics"
         self._created = False
         self._created_run = False
@@ -139,29 +141,42 @@ class Layout:
         """Remove the marker with which raft ignores a ``--force-new-cluster`` that a user has left in a configuration."""
         (self._raft / "forced").unlink(missing_ok=True)
 
-    def clear_store(self, *, may_be_superseded: bool = False) -> None:
-        """Empty ``raft/`` and remove ``metrics/``. A demoted node needs neither.
+    def clear_store(self, lineage: str | None) -> None:
+        """Empty ``raft/`` and remove ``metrics/``. ``lineage`` is from the cluster that demoted this node.
 
-        A store that a forced new cluster replaced may have the only copy of some writes, so it moves to ``raft.old``.
-        With ``may_be_superseded``, so does any store whose ordinary removal the raft process hasn't recorded.
+        A store of another lineage may have the only copy of some writes, so it moves to ``raft.old``.
         """
-        is_in_doubt = may_be_superseded and self.has_store() and not (self._raft / REMOVED).exists()
-        if is_in_doubt or (self._raft / SUPERSEDED).exists():
-            self._copy_store_aside()
-        _delete_directory_contents(self._raft)
+        shutil.rmtree(self._partial_copy, ignore_errors=True)
+        if self._raft.is_dir() and self.has_store():
+            if self._read_lineage() != lineage or (self._raft / SUPERSEDED).exists():
+                self._copy_store_aside()
+            # Without its lineage, the rest of a store would be kept after a crash.
+            for path in sorted(self._raft.iterdir(), key=lambda each: each.name == LINEAGE):
+                _remove_path(path)
         shutil.rmtree(self._metrics, ignore_errors=True)
+
+    def list_old_stores(self) -> list[Path]:
+        return sorted(self.state_dir.glob("raft.old*"))
+
+    def _read_lineage(self) -> str:
+        path = self._raft / LINEAGE
+        return path.read_text(errors="replace") if path.exists() else ""
 
     def _copy_store_aside(self) -> None:
         """Copy the store to an unused name. ``raft/`` may be a mount point, so it isn't renamed."""
         names = (self.state_dir / (f"raft.old.{number}" if number else "raft.old") for number in count())
-        target, partial = next(path for path in names if not path.exists()), self.state_dir / ".half-raft.old"
-        shutil.rmtree(partial, ignore_errors=True)
+        target, partial = next(path for path in names if not path.exists()), self._partial_copy
         shutil.copytree(self._raft, partial, ignore=shutil.ignore_patterns("lost+found"))
         for path in (*partial.rglob("*"), partial):
             (sync_directory if path.is_dir() else REAL_DISK.sync_existing_file)(path)
         partial.rename(target)
         sync_directory(self.state_dir)
         self._log.info("old Raft store kept", path=str(target))
+
+    def clear_stopped_store(self, lineage: str | None) -> None:
+        """Like ``clear_store``, from another process. Raises FailedPrecondition if the node is running."""
+        with self._lock:
+            self.clear_store(lineage)
 
     def release(self) -> None:
         """Release the lock for the next supervisor. Idempotent."""
@@ -187,6 +202,7 @@ class Layout:
             for path in (
                 *worker.glob("*"),
                 self._raft,
+                self._partial_copy,
                 self._metrics,
                 self.run_dir,
                 self.state_file,

@@ -254,6 +254,8 @@ class Node:
     def apply_node_report(self, report: NodeReport) -> None:
         """Apply the cluster's report about this node. A role change triggers a certificate renewal."""
         self._certificates.apply(report)
+        if report.role is not None:
+            self._facts.role_report = report
         self._problem = self._problem if report.problem is None else report.problem
         for name, part in load_feature_processes().items():
             if (is_needed := part.is_needed(report)) is not None:
@@ -354,8 +356,6 @@ class Node:
         await self._load_or_obtain_identity()
         await self._record_unit()
         self._remember_options()
-        if self._facts.role is Role.WORKER:
-            self._layout.clear_store()  # Remove any Raft state that an interrupted demotion left behind.
         self._children.start(
             (
                 *list_processes_for_role(self._facts.role),
@@ -529,20 +529,27 @@ class Node:
     async def _watch_role_changes(self, role: Role | None) -> None:
         """Start and stop the manager processes as the certificate's role changes.
 
-        The agent processes are unaffected.
+        The agent processes are unaffected. A worker's store is cleared only after the cluster has reported its lineage,
+        which can follow the new certificate, or a restart.
         """
+        is_cleared = False
         while True:
-            while self._facts.role is role:
+            if role is Role.WORKER and not is_cleared and self._facts.role_report.role is Role.WORKER:
+                self._layout.clear_store(self._facts.role_report.lineage)
+                is_cleared = True
+            if self._facts.role is role:
                 await self._facts.changes.wait()
+                continue
             role = self._facts.role
             self._log.info("node role changed", role=role.value if role else "")
             if role is Role.MANAGER:
+                if not is_cleared:
+                    self._layout.clear_store(self._facts.role_report.lineage)
+                is_cleared = False
                 self._children.start(list_processes_for_role(role), node_runs=True)
             else:
                 await self._children.stop(MANAGER_STOP_STAGES)
                 self._needed_processes.clear()
-                # A node that was demoted while it was down can get here before raft has contacted another manager.
-                self._layout.clear_store(may_be_superseded=not self._was_ready)
                 self._facts.set_unlock_key(b"", drop_older=True)
 
     async def _supervise_feature_process(self, name: str) -> None:

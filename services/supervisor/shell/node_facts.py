@@ -15,7 +15,7 @@ import msgspec
 from swarmbus.client.external_ca import read_external_ca
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.messages.method import MANAGER
-from swarmbus.kit.messages.supervise import BootstrapOptions, Facts
+from swarmbus.kit.messages.supervise import BootstrapOptions, Facts, NodeReport
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec, NetworkingConfig
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
@@ -44,6 +44,8 @@ class NodeFacts:
         self.bootstrap_settings = BootstrapOptions()
         """The initial settings for the ca of a new cluster. After bootstrap, the store is authoritative."""
         self.managers: tuple[ManagerPeer, ...] = ()
+        self.role_report = NodeReport()
+        """The latest report from the cluster that has the role of this node."""
         self.failed_processes: tuple[str, ...] = ()
         self._certificates = certificates
         self._remote_addr = remote_addr

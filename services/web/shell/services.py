@@ -10,7 +10,7 @@ from swarmbus.kit.errors import AlreadyExists
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import build_spec_version_id
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
-from swarmbus.kit.model.port_protections import describe_kept_protections, take_drop_label
+from swarmbus.kit.model.port_protections import describe_kept_protections, list_removed_protections, take_drop_label
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.legacy_text import with_pin_option
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
@@ -78,10 +78,10 @@ class ServiceHandlers:
         spec = await substitute_cluster_networks(
             self._context, request, parse_service_spec(body, None, registry_auth=get_registry_auth(request))
         )
-        spec, _ = take_drop_label(spec, spec)
+        spec, dropped = take_drop_label(spec)
         warnings = (*await self.get_compatibility_warnings(spec), *_list_scaling_warnings(None, spec, body))
         try:
-            service = await self._context.client.services.create(spec)
+            service = await self._context.client.services.create(spec, drop_settings=dropped)
         except AlreadyExists:
             raise errors.make_name_conflict_error("service", spec.annotations.name) from None
         return json_response({"ID": service.id, "Warnings": warnings or None}, status=201)
@@ -113,7 +113,9 @@ class ServiceHandlers:
             spec = await substitute_cluster_networks(
                 self._context, request, parse_service_spec(body, service.spec, registry_auth=auth)
             )
-            spec, is_confirmed = take_drop_label(spec, service.spec)
+            spec, dropped = take_drop_label(spec)
+            removed = list_removed_protections(service.spec, spec)
+            is_confirmed = bool(dropped) and all(each.option in dropped for each in removed)
             warnings = (*await self.get_compatibility_warnings(spec), *_list_scaling_warnings(service, spec, body))
             updated = await self._context.client.services.put(service.id, version, spec, drop_settings=is_confirmed)
             warnings += _list_manual_step_warnings(updated)

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from swarmbus.agent.core.ports import get_required_ports
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Exit, Rejected, Unsupported
 from swarmbus.agent.drivers.docker.devices import security_options
@@ -494,16 +495,45 @@ def test_every_host_mode_port_of_target_listens_on_all_addresses() -> None:
     assert bindings == {"80/tcp": [{"HostIp": "", "HostPort": "80"}, {"HostIp": "", "HostPort": "81"}]}
 
 
-def test_host_mode_port_with_address_option_does_not_listen_on_all_addresses() -> None:
-    ingress = IngressConfig(addresses=("10.0.0.1",))
-    port = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST, ingress=ingress)
-    bindings = config_of(bundle_of(ContainerSpec(), endpoint=EndpointSpec(ports=(port,))))["HostConfig"]["PortBindings"]
-    assert bindings == {"80/tcp": [{"HostIp": "10.0.0.1", "HostPort": "80"}]}
-
-
 def test_host_mode_port_with_address_label_does_not_listen_on_all_addresses() -> None:
     port = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST)
     bundle = bundle_of(ContainerSpec(), endpoint=EndpointSpec(ports=(port,)))
-    annotations = Annotations(name="web", labels={"swarmbus.ingress.80.address": "10.0.0.1"})
-    bundle = dataclasses.replace(bundle, spec=msgspec.structs.replace(bundle.spec, annotations=annotations))
-    assert config_of(bundle)["HostConfig"]["PortBindings"] == {"80/tcp": [{"HostIp": "10.0.0.1", "HostPort": "80"}]}
+    annotations = Annotations(name="web", labels={"swarmbus.ingress.80.address": "192.0.2.7"})
+    spec = msgspec.structs.replace(bundle.spec, annotations=annotations)
+    bundle = dataclasses.replace(bundle, spec=spec, ports=get_required_ports(spec))
+    assert config_of(bundle)["HostConfig"]["PortBindings"] == {"80/tcp": [{"HostIp": "192.0.2.7", "HostPort": "80"}]}
+
+
+@pytest.mark.parametrize("addresses", [("192.0.2.7",), ("192.0.2.7", "2001:db8::7"), ("0.0.0.0",)])
+def test_host_mode_port_listens_only_on_its_own_addresses(addresses: tuple[str, ...]) -> None:
+    hosted = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST)
+    ports = (
+        msgspec.structs.replace(hosted, ingress=IngressConfig(addresses=addresses)),
+        msgspec.structs.replace(hosted, published_port=81),
+    )
+    bindings = config_of(bundle_of(ContainerSpec(), endpoint=EndpointSpec(ports=ports)))["HostConfig"]["PortBindings"]
+    assert bindings["80/tcp"] == [
+        *({"HostIp": each, "HostPort": "80"} for each in addresses),
+        {"HostIp": "", "HostPort": "81"},
+    ]
+
+
+def test_gateways_get_own_port_if_host_mode_port_of_target_has_address() -> None:
+    ingress = IngressConfig(addresses=("192.0.2.7",))
+    hosted = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST, ingress=ingress)
+    endpoint = EndpointSpec(ports=(hosted, PortConfig(target_port=80, published_port=8080)))
+    bundle = bundle_of(ContainerSpec(), endpoint=endpoint)
+    own, hidden = {"HostIp": "192.0.2.7", "HostPort": "80"}, {"HostIp": "10.0.0.1", "HostPort": ""}
+    assert config_of(bundle)["HostConfig"]["PortBindings"] == {"80/tcp": [own, hidden]}
+    bound = {"80/tcp": [own, hidden | {"HostPort": "32768"}]}
+    seen = msgspec.structs.replace(
+        inspected(),
+        network=msgspec.convert({"Ports": bound}, type(inspected().network)),
+        host_config=msgspec.convert({"PortBindings": bound}, type(inspected().host_config)),
+    )
+    assert build_port_statuses(bundle.ports, seen, host_network=False) == (
+        PortStatus(target_port=80, port=32768),
+        PortStatus(target_port=80, port=80, address="192.0.2.7"),
+    )
+    assert not seen.has_ports_on_other_address("10.0.0.1", bundle.ports)
+    assert seen.has_ports_on_other_address("10.0.0.2", bundle.ports)

@@ -17,17 +17,20 @@ from tests.support.simulated.convergence import a_node, a_service_spec
 RESTRICTED = IngressConfig(allow=("192.0.2.0/24",))
 
 
-def get_warnings(ingress: IngressConfig, *, has_firewall: bool, network: str = "bridge") -> str:
+def get_warnings(
+    ingress: IngressConfig, *, has_firewall: bool, network: str = "bridge", driver: str = "process"
+) -> str:
     host = HostFacts(hostname="n1", architecture="x86_64", os="linux", nano_cpus=1, memory_bytes=1)
-    description = describe_node(host, (), {"docker": DriverFacts()}, has_firewall=has_firewall)
+    description = describe_node(host, (), {driver: DriverFacts()}, has_firewall=has_firewall)
     endpoint = EndpointSpec(ports=(PortConfig(target_port=80, ingress=ingress),))
-    spec = a_service_spec("web", task=TaskSpec(driver="docker", driver_options={"network": network}), endpoint=endpoint)
+    spec = a_service_spec("web", task=TaskSpec(driver=driver, driver_options={"network": network}), endpoint=endpoint)
     return "\n".join(find_bypass_warnings([spec], [replace(a_node("n1"), description=description)]))
 
 
 def test_plan_warns_only_when_access_controls_can_be_bypassed() -> None:
     assert "without a firewall for task ports (n1)" in get_warnings(RESTRICTED, has_firewall=False)
-    assert "host's network" in get_warnings(RESTRICTED, has_firewall=True, network="host")
+    assert "host's network" in get_warnings(RESTRICTED, has_firewall=True, network="host", driver="docker")
+    assert not get_warnings(RESTRICTED, has_firewall=False, driver="docker")
     assert not get_warnings(RESTRICTED, has_firewall=True)
     assert not get_warnings(IngressConfig(), has_firewall=False)
 

@@ -66,7 +66,7 @@ def test_directory_tree_round_trips_through_archive(tmp_path: Path) -> None:
 def test_entry_outside_destination_is_rejected(tmp_path: Path, name: str, kind: bytes, data: bytes) -> None:
     destination = tmp_path / "place"
     destination.mkdir()
-    with pytest.raises(tarfile.TarError):
+    with pytest.raises(OSError, match="outside the destination"):
         unpack(archive((name, kind, data)), destination)
     assert not any(entry.is_file() for entry in tmp_path.rglob("*"))
 
@@ -86,7 +86,7 @@ def test_extraction_never_writes_through_archived_link(tmp_path: Path, links: li
     outside.mkdir()
     (destination / "theirs").symlink_to(outside)
     entries = [(name, tarfile.SYMTYPE, target.encode()) for name, target in links]
-    with pytest.raises((tarfile.TarError, OSError)):
+    with pytest.raises(OSError, match="outside the destination"):
         unpack(archive(*entries, (f"{links[-1][0]}/file", tarfile.REGTYPE, b"x")), destination)
     for kind, data in ((tarfile.REGTYPE, b"x"), (tarfile.DIRTYPE, b"")):
         with pytest.raises(OSError, match="theirs"):
@@ -129,7 +129,7 @@ def test_extraction_preserves_links_and_modes(tmp_path: Path) -> None:
 
 
 def test_truncated_archive_raises_error(tmp_path: Path) -> None:
-    with pytest.raises(tarfile.TarError):
+    with pytest.raises(OSError, match="unexpected end"):
         unpack(archive(("a", tarfile.REGTYPE, b"x" * 10_000))[:5000], tmp_path)
 
 

@@ -81,6 +81,23 @@ def test_tasks_of_older_spec_version_count_as_up_to_date_when_task_template_is_u
     assert Convergence(service(), tasks, []).progress().done == 1
 
 
+@pytest.mark.parametrize(("version", "reason"), [(1, ""), (2, "no image")])
+def test_starting_task_shows_only_errors_of_current_update(version: int, reason: str) -> None:
+    status = TaskStatus(state=TaskState.REJECTED, error="no image")
+    rejected = task("a", 1, TaskState.REJECTED, version=version, status=status, desired_state=TaskState.SHUTDOWN)
+    view = Convergence(service(), [rejected, task("b", 1, TaskState.STARTING, at=660)], [template(1, "run")])
+    assert view.progress().slots[0].reason == reason
+
+
+def test_crash_loop_is_not_explained_by_error_of_earlier_update() -> None:
+    status = TaskStatus(state=TaskState.REJECTED, error="no image")
+    rejected = task("a", 1, TaskState.REJECTED, version=1, status=status, desired_state=TaskState.SHUTDOWN)
+    exited = task("b", 1, TaskState.COMPLETE, at=660, desired_state=TaskState.SHUTDOWN)
+    tasks = [rejected, exited, task("c", 1, TaskState.READY, at=661, attempt=10)]
+    progress = Convergence(service(), tasks, [template(1, "run")]).progress()
+    assert (progress.stage, "no image" in progress.message) == (Stage.FAILED, False)
+
+
 def test_not_converged_until_surplus_tasks_stop() -> None:
     tasks = [task("a", 1, RUNNING), task("b", 2, RUNNING), task("c", 3, RUNNING)]
     view = Convergence(service(), tasks, [])

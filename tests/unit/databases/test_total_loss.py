@@ -12,11 +12,14 @@ from swarmbus.dispatcher.core.health.images import find_image_issues
 from swarmbus.dispatcher.core.health.listing import list_issues
 from swarmbus.dispatcher.core.health.nodes import diagnose_node
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
 from swarmbus.features.databases.core.issues import suggest_runtime_upload
+from swarmbus.features.databases.core.lost_data import suggest_replacement
 from swarmbus.features.databases.records import Database, Engine, Operation, RemoteBackup, Unfinished
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.volume_backups.core.status import find_backup_problems
 from swarmbus.features.volume_backups.records import SAVE, STORE
+from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.objects import JobStatus, SavedVolume
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -29,12 +32,13 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.databases import test_database_members as members
 from tests.unit.databases.test_database_safeguards import DATABASE, Cluster, define
 from tests.unit.dispatcher.test_cluster_restores import restored
-from tests.unit.dispatcher.test_volume_pinning import a_database
+from tests.unit.dispatcher.test_volume_pinning import a_database, with_volume
 
 REMOTE = replace(DATABASE, remote_backup=RemoteBackup(to="s3://storage.example/bucket"))
 POSTGRES = replace(define("shop_db", 30500, Engine.POSTGRES), remote_backup=REMOTE.remote_backup)
@@ -84,6 +88,26 @@ def test_restore_is_repeated_only_when_unfinished(unfinished: Unfinished | None)
     swarm = lose(REMOTE)
     Cluster.add(swarm, replace(NEW, is_stopped=True, unfinished=unfinished))
     assert list_commands(swarm) == ({RESTORE, PROMOTE} if unfinished else {PROMOTE})
+
+
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_lost_database_is_offered_copy_on_rejoined_host(has_archive: bool) -> None:
+    database, old = replace(POSTGRES, remote_backup=None), Cluster()
+    old.add(database)
+    volume = database.instance.archive_volume if has_archive else database.instance.data_volume
+    old.add_node("n2")
+    old.create_service(with_volume("archiver", database.instance.archive_volume))
+    old.advance_time(5)
+    swarm = restored(old)
+    old.held["n2"] = {VolumeKey(engine="", name=volume): HeldVolume(name=volume, made_at=old.now)}
+    swarm.join(old, "n2", hostname="able")
+    pin = f"swarmctl volume pin {volume} able"
+    remedy = suggest_replacement(swarm.state, database).text
+    assert (pin in remedy, RESTORE in remedy, "db create" in remedy) == (True, has_archive, False)
+    assert pin in Cluster.run(swarm, lambda context: lifecycle.describe_volume_outage(context, volume))
+    pin_request = KeepVolumeRequest(name=volume, node="able")
+    swarm.write(*pin_volume(swarm.state, pin_request)[0].ops)
+    assert not Cluster.run(swarm, lambda context: lifecycle.describe_volume_outage(context, volume))
 
 
 def test_restore_avoids_name_of_another_lost_database() -> None:

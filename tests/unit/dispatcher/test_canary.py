@@ -244,7 +244,7 @@ def test_canary_without_http_port_reports_its_limited_analysis(ports: tuple[Port
     swarm = start_release(endpoint=EndpointSpec(ports=ports))
     swarm.check_result = CheckResult(CheckOutcome.SKIPPED, "its check is turned off")
     swarm.traffic.loss = 0 if ports else 1
-    swarm.run_traffic(25)
+    swarm.run_traffic(30)
     swarm.advance_time(30)
     assert swarm.status.message == f"update completed; canary judged only by {basis}, because it has no HTTP port"
 
@@ -763,3 +763,21 @@ def test_older_gateway_does_not_block_canary_unless_no_gateway_reports() -> None
     swarm.loop.gateways_without_reports = {NodeId("n2")}
     swarm.run_traffic(12)
     assert swarm.canary.step == 1
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_canary_task_that_fails_after_promotion_rolls_update_back(is_resumed: bool) -> None:
+    swarm = CanarySwarm(replicas=2)
+    swarm.release(steps="50%:manual", failure_action=FailureAction.ROLLBACK, delay_s=60)
+    swarm.advance_time(20)
+    (canary,) = swarm.list_running("v2")
+    if is_resumed:
+        request(swarm, pause=True)
+        request(swarm, resume=True)
+    request(swarm, promote=True)
+    swarm.advance_time(1)
+    assert (swarm.status.state, swarm.status.canary) == (UpdateState.UPDATING, None)
+    swarm.end_task(canary, TaskState.FAILED)
+    swarm.advance_time(200)
+    assert swarm.status.state is UpdateState.ROLLBACK_COMPLETED
+    assert swarm.list_running_images() == ["v1"] * 2

@@ -14,7 +14,6 @@ from swarmbus.client.backups import Backups
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.nodes import update_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
-from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE
 from swarmbus.dispatcher.core.local_volumes.pin_reports import list_pins_for_node
 from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
@@ -45,7 +44,7 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import Availability, RestartCondition, Role, TaskState, UpdateOrder, UpdateState
-from swarmbus.kit.model.storage.local_volumes import DOCKER
+from swarmbus.kit.model.storage.local_volumes import DOCKER, UNKNOWN_NODE
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.operations.cluster_backup.file import decrypt_backup
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
@@ -561,3 +560,34 @@ def test_restore_finishes_update_only_if_its_task_could_write_to_pinned_volume(s
 def test_remedy_for_volume_on_former_node_mentions_recovery_on_same_host():
     old, _ = a_database()
     assert '"lost its Raft store" in docs/troubleshooting/' in only_finding(restored(old), "db").remedy
+
+
+@pytest.mark.parametrize("source_is_first", [False, True])
+def test_volume_that_moved_after_backup_is_pinned_once_all_hosts_rejoin(source_is_first):
+    old, source, target = moved_database()
+    before = start_migration()[0]
+    fresh = restored(before)
+    options = {source: {"superseded": (DATA,)}, target: {"made_at": before.now + 10, "written_at": before.now + 20}}
+    for name in (source, target) if source_is_first else (target, source):
+        fresh.join(old, name, **options[name])
+    assert fresh.nodes_of() == set(), "the volume may have moved on to the remaining host"
+    for name in set(old.state.nodes) - {source, target}:
+        fresh.join(old, name)
+    assert fresh.nodes_of() == {f"new-{target}"}
+    assert UNKNOWN_NODE not in fresh.state.nodes
+
+
+def test_moved_volume_is_not_pinned_to_copy_on_new_host():
+    old, source, target = moved_database()
+    before = start_migration()[0]
+    fresh = restored(before)
+    fresh.join(old, target, hostname="other", has_id=False, made_at=before.now + 10)
+    for name in set(old.state.nodes) - {source, target}:
+        fresh.join(old, name)
+    fresh.memory["again"] = {"former_ids": (target,)}
+    fresh.add_node("again")
+    fresh.join(old, source, superseded=(DATA,))
+    assert fresh.nodes_of() == set()
+    remedy = only_finding(fresh, "db").remedy
+    assert "swarmctl volume pin data other" in remedy
+    assert "join its host" not in remedy

@@ -33,6 +33,7 @@ from swarmbus.kit.model.objects import Config, EngineDescription, Extension, Loc
 from swarmbus.kit.model.security.host_volumes import build_host_volume_report, list_host_volumes, reports_host_volumes
 from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Mount, Replicated, ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
@@ -273,6 +274,38 @@ def test_operator_reaches_unused_volume_unless_admin_only_service_left_it(user, 
     state = leave_unused_volume(is_admin_only=True)
     with pytest.raises(PermissionDenied, match="volume site_files has data that only admins can use"):
         PermissionCheck(user, state).check_change(*build_change(action, state))
+
+
+@pytest.mark.parametrize(("owner", "other"), [("site", "site_old"), ("site_old", "site")])
+@pytest.mark.parametrize("action", ["mount", "mount by template", "remove", "expire"])
+def test_unused_volume_with_prefixes_of_two_stacks_belongs_to_stack_that_mounted_it(owner, other, action) -> None:
+    def build_service(stack: str, source: str) -> ServiceSpec:
+        annotations = Annotations(name=f"{stack}_web", labels={STACK_LABEL: stack})
+        return replace(mounting(source), annotations=annotations, task=replace(mounting(source).task, driver="fake"))
+
+    def check(stack: str) -> None:
+        old, new = volume, None
+        if action == "expire":
+            end = StackEnd(stack=stack, at=1.0, volumes=(get_volume_reference_names(get_volume_key(volume.held))[1],))
+            annotations = Annotations(name=expiry_record_name(stack), labels={**end.labels, STACK_LABEL: stack})
+            old, new = None, Config(id="c1", spec=ConfigSpec(annotations=annotations, data=b"x"))
+        elif action != "remove":
+            source = volume.name if action == "mount" else 'site_old_{{"data"}}'
+            old, new = None, Service(id="s2", spec=build_service(stack, source))
+        PermissionCheck(replace(SITE_OPERATOR, stacks=(stack,)), state).check_change(old, new)
+
+    swarm = MemorySwarm(1)
+    swarm.write(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
+    swarm.create_service(build_service(owner, "site_old_data"))
+    swarm.advance_time(60)
+    swarm.remove_service(f"{owner}_web")
+    swarm.become_leader()
+    swarm.advance_time(60)
+    (volume,) = swarm.state.local_volumes.values()
+    state = build_state(volume, *swarm.state.resources.values())
+    check(owner)
+    with pytest.raises(PermissionDenied, match="volume site_old_data may belong to another stack"):
+        check(other)
 
 
 def test_operator_cannot_claim_leftover_archive_through_its_series() -> None:

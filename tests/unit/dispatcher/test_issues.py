@@ -118,6 +118,22 @@ def test_issue_of_missing_bind_source_ends_when_task_runs(node: str) -> None:
     assert (len(swarm.running()), issues(swarm)) == (1, ())
 
 
+def test_length_of_outage_omits_earlier_wait_for_bind_source() -> None:
+    swarm = MemorySwarm(1)
+    swarm.create_service(replicas=1, restart=RestartPolicy(delay_s=5))
+    swarm.settle()
+    for _ in range(2):
+        swarm.advance_time(90)
+        started_at = swarm.now
+        swarm.end_task(swarm.running()[0], TaskState.FAILED, error="task: non-zero exit (3)")
+        for _ in range(20):
+            swarm.advance_time(6)
+            error = str(build_missing_directory_error("/data", ""))
+            swarm.end_task(swarm.running()[0], TaskState.REJECTED, error=error)
+        swarm.advance_time(1)
+        assert only_issue(swarm).since == pytest.approx(started_at, abs=10)
+
+
 @pytest.mark.parametrize("state", [TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING])
 def test_issue_refers_to_failed_task_whatever_state_its_replacement_is_in(state: TaskState) -> None:
     swarm = MemorySwarm(1)
@@ -179,7 +195,8 @@ def test_task_that_is_not_restarted_is_reported() -> None:
     assert only_issue(swarm).text == "service web runs 0 of 1 task: exit code 1; it will not be restarted"
 
 
-def test_rolled_back_update_is_reported_until_next_update() -> None:
+@pytest.mark.parametrize("state", [TaskState.FAILED, TaskState.REJECTED])
+def test_rolled_back_update_is_reported_until_next_update(state: TaskState) -> None:
     swarm = MemorySwarm(1)
     config = UpdateConfig(failure_action=FailureAction.ROLLBACK, monitor_s=10)
     swarm.create_service(update=config)
@@ -187,13 +204,13 @@ def test_rolled_back_update_is_reported_until_next_update() -> None:
     swarm.set_image("web", "broken", config)
     while not (fresh := [task for task in swarm.running() if task.spec_version == 2]):
         swarm.advance_time(1)
-    swarm.end_task(fresh[0], TaskState.FAILED, error="task: non-zero exit (1)")
+    swarm.end_task(fresh[0], state, error="task: non-zero exit (1)")
     swarm.advance_time(60)
     issue = only_issue(swarm)
     assert (issue.kind, issue.severity) == ("update", "warn")
     assert issue.text.startswith("service web: the last update was rolled back because web.1")
     assert issue.task == fresh[0].id
-    assert f"`swarmctl logs {issue.task}`" in issue.remedy
+    assert (f"`swarmctl logs {issue.task}`" in issue.remedy) == (state is TaskState.FAILED)
     swarm.set_image("web", "good", config)
     swarm.advance_time(60)
     assert issues(swarm) == ()

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control import extensions, nodes
+from swarmbus.dispatcher.core.control import extensions, nodes, services
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore
 from swarmbus.dispatcher.core.leases.keeper import WRITES_BURST
 from swarmbus.dispatcher.core.leases.stored import LEASES, describe_lease, find_lease_holder
+from swarmbus.dispatcher.shell.leases import LeaseServer
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.backup import StoredObject
 from swarmbus.kit.messages.extensions import GET_RESOURCE
-from swarmbus.kit.messages.leases import GET_LEASE
+from swarmbus.kit.messages.leases import GET_LEASE, TaskLeaseRequest
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import EngineDescription, Resource, Service
+from swarmbus.kit.model.objects import EngineDescription, Resource, Service, Task
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.workloads.leases import RECORD_BYTES_MAX, LeaseAction
 from swarmbus.kit.state.tables import Table, encode_object
-from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from swarmbus.kit.state.transaction import Op, TxResult, build_remove_op, build_update_op
 from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, build_spec, build_state, send
 from tests.support.inputs.stored_leases import build_lease_objects, with_lease
+from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.support.simulated.leased_swarm import DURATION_S, LeasedSwarm
 
@@ -212,8 +217,43 @@ def test_stored_lease_is_removed_with_service_even_if_written_later() -> None:
     swarm.remove_service("web")
     swarm.advance_time(1)
     assert swarm.write(*in_flight.ops).conflict is None
+    swarm.wait(EXPIRY_S)
     swarm.advance_time(1)
     assert not swarm.state.resources
+
+
+def recreate_service(swarm: LeasedSwarm, name: str = "web") -> Task:
+    swarm.remove_service("web")
+    spec = with_lease(a_service_spec(name=name, mode=Replicated(replicas=3)), "2s", "two")
+    request = control.CreateServiceRequest(spec=spec)
+    swarm.write(*services.create_service(swarm.state, request, ServiceId("again"), swarm.now, None).ops)
+    swarm.advance_time(1)
+    return next(each for each in swarm.state.tasks_of_service(ServiceId("again")).values() if each.node_id)
+
+
+@pytest.mark.parametrize("is_leader_new", [False, True])
+def test_recreated_service_waits_until_lease_of_lost_holder_expires(is_leader_new: bool) -> None:
+    swarm = hold_lease()
+    swarm.responsive_nodes.discard(swarm.first.node_id)
+    fresh = recreate_service(swarm)
+    if is_leader_new:
+        swarm.wait(DURATION_S)
+        swarm.change_keeper()
+    swarm.wait(DURATION_S)
+    seen = swarm.send(fresh, ACQUIRE)
+    assert (seen.is_done, seen.holder_id, seen.record) == (False, "", "")
+    swarm.wait(1)
+    assert swarm.send(fresh, ACQUIRE).is_done
+    swarm.advance_time(1)
+    assert LEASES.find(swarm.state, swarm.first.service_id) is None
+
+
+@pytest.mark.parametrize("name", ["web", "other"])
+def test_new_service_does_not_wait_for_exited_or_unrelated_holder(name: str) -> None:
+    swarm = hold_lease()
+    if name == "other":
+        swarm.responsive_nodes.discard(swarm.first.node_id)
+    assert swarm.send(recreate_service(swarm, name), ACQUIRE).is_done
 
 
 def test_cluster_backup_and_restore_omit_stored_lease() -> None:
@@ -222,6 +262,20 @@ def test_cluster_backup_and_restore_omit_stored_lease() -> None:
     assert not any(isinstance(each, Resource) for group in groups for each in group)
     from_earlier_release = StoredObject(table=Table.RESOURCE, object=encode_object(find_resource(swarm)))
     assert plan_backup_restore(MemorySwarm().state, (from_earlier_release,))[1] == 0
+
+
+def test_acquisition_is_not_acknowledged_if_removal_of_service_overtakes_it() -> None:
+    swarm = LeasedSwarm()
+
+    async def propose(ops: tuple[Op, ...], **_: object) -> TxResult:
+        swarm.remove_service("web")
+        return swarm.write(*ops)
+
+    runtime = Mock(clock=Mock(monotonic=lambda: 0.0), ids=swarm.ids)
+    server = LeaseServer(swarm.state, runtime, Mock(propose=propose), AsyncMock(), Mock(), 0)
+    request = TaskLeaseRequest(task_id=swarm.first.id, request=b'{"action": "acquire"}')
+    with pytest.raises(NotFound):
+        run_async(server.handle_request(Mock(caller=Mock(node_id=swarm.first.node_id)), request))
 
 
 def test_users_cannot_write_stored_lease() -> None:

@@ -182,8 +182,8 @@ def test_access_controls_cover_other_ports_of_target(other: str) -> None:
 
 
 def test_public_port_has_only_own_access_controls() -> None:
-    swarm = start(build_spec(LOGIN, "9090:80,path=/hook,public", "9091:80,mode=host,public"))
-    assert get_controls(swarm) == {8080: {"basic-auth": "users"}, 9090: {}}
+    swarm = start(build_spec(LOGIN, "9090:80,path=/hook,public", f"8081:81,{ALLOW}", "9091:81,mode=host,public"))
+    assert get_controls(swarm) == {8080: {"basic-auth": "users"}, 8081: {"allow": "10.0.0.0/8"}, 9090: {}}
     with pytest.raises(InvalidArgument, match="cannot set the option 'public'"):
         update(swarm, build_spec(LOGIN, public="true"))
 
@@ -209,7 +209,7 @@ def test_unpublished_port_is_issue_until_it_is_published_again_or_dismissed(is_d
     (issue,) = why(swarm.planning.pending, "web", swarm.now).issues
     assert "no longer publishes 9090:80" in issue.text
     assert "service update --label-rm swarmbus.unpublished web" in issue.remedy
-    republished = replace(swarm.service().spec, endpoint=build_spec(LOGIN, "9090:80,mode=host,public").endpoint)
+    republished = replace(swarm.service().spec, endpoint=build_spec(LOGIN, "9090:80,public").endpoint)
     update(swarm, build_spec(LOGIN) if is_dismissed else republished)
     swarm.advance_time(100)
     assert not why(swarm.planning.pending, "web", swarm.now).issues
@@ -219,6 +219,8 @@ def test_unpublished_port_is_issue_until_it_is_published_again_or_dismissed(is_d
     ("other", "removed"),
     [
         ("9090:80,path=/hook,public", {"remote-user:", "x-forwarded-user:"}),
+        ("9090:80,public", {"remote-user:", "x-forwarded-user:"}),
+        ("9090:80,public,plane=nft", {"remote-user:", "x-forwarded-user:"}),
         ("9090:80,basic-auth=users", {"remote-user:"}),
         ("9090:80,forward-auth=other:80/", {"remote-user:"}),
         ("9090:80,forward-auth=other:80/,forward-auth-header=remote_user", set()),
@@ -236,6 +238,13 @@ def test_port_removes_headers_that_login_of_another_port_sets(other: str, remove
     assert not routes[8080].ingress.http.request_headers
     assert set(routes[9090].ingress.http.request_headers) == removed
     assert not routes[9090].task_options, "the old version's tasks have the same rules"
+
+
+@pytest.mark.parametrize("other", ["mode=host", "sni=a.test", "proxy-from=10.0.0.0/8"])
+def test_public_port_that_cannot_remove_login_headers_is_rejected(other: str) -> None:
+    with pytest.raises(InvalidArgument, match="would let clients forge the login headers of target port 80"):
+        start(build_spec(LOGIN, f"9090:80,public,{other}"))
+    assert get_routes(start(build_spec(f"8080:80,{ALLOW}", "9090:80,public")))[9090].http is None
 
 
 def test_running_task_with_bypassing_host_port_is_replaced() -> None:
@@ -326,3 +335,57 @@ def test_host_mode_port_on_loopback_is_rejected_for_every_client(address: str, i
     problems = Problems()
     check_port_policies(problems, "port", port)
     assert bool(problems.found) is is_rejected
+
+
+HOST_PORT = "8080:80,mode=host"
+BOUND_PORT = f"{HOST_PORT},address=192.0.2.1"
+
+
+def as_container(spec: ServiceSpec) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, driver="docker"))
+
+
+def as_process(spec: ServiceSpec) -> ServiceSpec:
+    container = replace(spec.task.container, image="", command=("serve",))
+    return replace(spec, task=replace(spec.task, driver="process", container=container))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_replaced"),
+    [
+        (build_spec(HOST_PORT), build_spec(BOUND_PORT), True),
+        (build_spec(HOST_PORT), build_spec(HOST_PORT, address="192.0.2.1"), True),
+        (build_spec(BOUND_PORT), build_spec(f"{HOST_PORT},address=192.0.2.2"), True),
+        (build_spec(BOUND_PORT), build_spec(HOST_PORT), True),
+        (build_spec(BOUND_PORT), build_spec(HOST_PORT, address="192.0.2.1"), False),
+        (build_spec("8080:80"), build_spec("8080:80,address=192.0.2.1"), False),
+    ],
+)
+def test_address_of_host_mode_port_replaces_tasks(before: ServiceSpec, after: ServiceSpec, is_replaced: bool) -> None:
+    swarm = start(before)
+    old = {each.id for each in swarm.state.tasks.values()}
+    update(swarm, after, drops_protections=True)
+    swarm.settle()
+    running = {each.id for each in swarm.state.tasks.values() if each.status.state is TaskState.RUNNING}
+    assert running
+    assert running.isdisjoint(old) if is_replaced else running == old
+
+
+def test_address_that_earlier_release_stored_replaces_no_tasks() -> None:
+    swarm = start(build_spec(HOST_PORT))
+    old = set(swarm.state.tasks)
+    swarm.write(build_update_op(replace(swarm.service(), spec=build_spec(BOUND_PORT))))
+    swarm.settle()
+    assert set(swarm.state.tasks) == old
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (as_container(build_spec(BOUND_PORT)), as_container(build_spec(HOST_PORT))),
+        (as_process(build_spec("8080:80,address=192.0.2.1")), as_process(build_spec(BOUND_PORT))),
+    ],
+)
+def test_host_mode_port_loses_address_only_on_request(before: ServiceSpec, after: ServiceSpec) -> None:
+    with pytest.raises(FailedPrecondition, match=r"would remove address=192\.0\.2\.1"):
+        update(start(before), after)

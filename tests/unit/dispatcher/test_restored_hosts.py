@@ -43,7 +43,10 @@ def test_service_does_not_start_on_copy_that_was_replaced_while_its_host_was_dow
     fresh.become_leader()
     fresh.advance_time(600)
     assert fresh.nodes_of() == set()
-    assert "swarmctl volume pin data" in only_finding(fresh, "db").remedy
+    remedy = only_finding(fresh, "db").remedy
+    assert "swarmctl volume pin data" in remedy
+    can_join = newer_host in {"stays lost", "is replaced", "was replaced"}
+    assert (f"join {target}," in remedy, "join " in remedy) == (can_join, can_join)
     pin(fresh, chosen)
     fresh.advance_time(60)
     assert (fresh.nodes_of(), find_volume_problems(fresh.state)) == ({chosen}, ())

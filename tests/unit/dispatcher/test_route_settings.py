@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
+from swarmbus.dispatcher.core.sessions.port_access import find_port_access, list_tasks_after_node_change
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, needs_new_version
 from swarmbus.gateway.core.discovery import render_prometheus_targets
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.gateway.plane.worker import _build_backend_target
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
 from swarmbus.kit.messages.routes import Route
+from swarmbus.kit.messages.session import PortAccess
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, NodeId, SecretId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Endpoint, Node, PortStatus, Secret, Service, Task, TaskStatus
@@ -25,7 +29,9 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import NodeState, Role, TaskState
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Op, Transaction, build_update_op, create
 from tests.support.simulated.convergence import a_node, a_service_spec
@@ -325,3 +331,40 @@ def test_data_plane_learns_whether_node_of_backend_is_down(state: NodeState) -> 
     route = to_data_plane_route(harness.route(), "n2", 1)
     (endpoint,) = (each for each in route.endpoints if each.node_id == "n2")
     assert _build_backend_target(endpoint, route.settings).is_node_down is (state is NodeState.DOWN)
+
+
+def set_capabilities(harness: Harness, name: str, role: Role, *capabilities: NodeCapability) -> list[str]:
+    """Return the tasks that the leader sends again after this change of a node."""
+    old = harness.state.nodes[NodeId(name)]
+    new = _replace(old, role=role, description=CAPABILITIES.add(a_node(name).description, frozenset(capabilities)))
+    harness.write(build_update_op(new))
+    return [each.id for each in list_tasks_after_node_change(harness.state, SimpleNamespace(old=old, new=new))]
+
+
+@pytest.mark.parametrize(
+    ("ingress", "labels", "access"),
+    [
+        (IngressConfig(), {}, PortAccess.MESH),
+        (IngressConfig(), {"traefik.enable": "true"}, PortAccess.LISTED),
+        (IngressConfig(allow=("192.0.2.0/24",)), {"traefik.enable": "true"}, PortAccess.RESTRICTED),
+    ],
+)
+def test_ports_move_to_loopback_after_last_manager_is_upgraded(
+    ingress: IngressConfig, labels: dict[str, str], access: PortAccess
+) -> None:
+    harness = Harness(ingress)
+    harness.label_service(labels)
+    set_capabilities(harness, "n2", Role.MANAGER)
+    assert not set_capabilities(harness, "n1", Role.WORKER, NodeCapability.LOOPBACK_PORTS)
+    assert set_capabilities(harness, "n2", Role.MANAGER, *NodeCapability) == ["t1"]
+    assert find_port_access(harness.state, harness.state.tasks[TaskId("t1")]) == {"80/tcp": access}
+
+
+def test_port_on_loopback_is_reached_only_through_its_gateway_on_unencrypted_mesh() -> None:
+    harness = Harness(IngressConfig())
+    harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
+    assert not set_capabilities(harness, "n1", Role.MANAGER, NodeCapability.LOOPBACK_PORTS)
+    task, port = harness.state.tasks[TaskId("t1")], PortStatus(target_port=80, port=20_001, address="127.0.0.1")
+    harness.write(build_update_op(_replace(task, status=_replace(task.status, ports=(port,)))))
+    harness.builder.refresh(harness.state)
+    assert [each.is_private for each in harness.route().backends] == [True, False]

@@ -181,3 +181,18 @@ def test_viewer_sees_metric_names_but_no_commands() -> None:
     seen = redact_for_role(UserRole.VIEWER, Service(id=WEB, spec=spec, previous_spec=spec))
     assert list(seen.spec.metrics) == ["jobs"]
     assert "hunter2" not in repr(seen)
+
+
+@pytest.mark.parametrize(
+    "mount",
+    [
+        replace(VOLUME, source="site_{{.Service.Labels.disk}}"),
+        replace(VOLUME, type=MountType.BIND, source="/srv/{{.Service.Labels.disk}}"),
+        replace(VOLUME, volume_driver_options={"device": "{{.Service.Labels.disk}}"}),
+    ],
+)
+def test_operator_cannot_redirect_mount_with_label_that_its_template_reads(mount: Mount) -> None:
+    current = build_spec("site_web", mounts=(mount,))
+    labels = {**current.annotations.labels, "disk": "other"}
+    with pytest.raises(PermissionDenied, match="you can only scale and restart it"):
+        check_update(current, spec=replace(current, annotations=replace(current.annotations, labels=labels)))

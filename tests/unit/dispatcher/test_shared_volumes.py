@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.deployments import check_deployment
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.versions.scaling_checks import find_canary_volume_conflicts
 from swarmbus.features.swarm_migration.core.volume_checks import check_volumes
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.deployments import CheckDeploymentRequest
+from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import CanaryStep, Placement, ReplicatedJob, SpreadPreference, UpdateConfig
@@ -19,7 +22,15 @@ from tests.support.simulated.autoscaled_swarm import an_autoscaled_spec
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import pin
 from tests.unit.dispatcher.test_sleeping_services import set_replicas
-from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, pinned_volume, spread, with_volume
+from tests.unit.dispatcher.test_volume_pinning import (
+    DATA,
+    a_database,
+    drain,
+    pinned_volume,
+    spread,
+    spread_before_upgrade,
+    with_volume,
+)
 from tests.unit.volume_backups.test_volume_restores import complete, other_nodes, start_restore
 
 START_FIRST = UpdateConfig(order=UpdateOrder.START_FIRST)
@@ -258,3 +269,56 @@ def test_replicas_keep_shared_volume_when_scaled_beyond_limit_per_node():
     swarm.advance_time(200)
     assert (copies(swarm), set(slot_nodes(swarm).values())) == ({before[1]}, {before[1]})
     assert len(swarm.running("db")) == 2
+
+
+def test_replicas_scaled_beyond_limit_per_node_follow_restore_together():
+    swarm = MemorySwarm(3)
+    swarm.create_service(spread(with_volume(replicas=2), Placement(max_replicas=2)))
+    swarm.advance_time(30)
+    swarm.scale("db", 3)
+    node = slot_nodes(swarm)[1]
+    swarm.lose_node(node)
+    swarm.advance_time(300)
+    target = other_nodes(node)[0]
+    complete(swarm, start_restore(swarm, node, target))
+    swarm.advance_time(120)
+    assert {task.node_id for task in swarm.tasks("db") if task.desired_state is TaskState.RUNNING} == {target}
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        spread(with_volume(replicas=2)),
+        spread(with_volume(replicas=2), Placement(anti_affinity=("db",))),
+        spread(with_volume(replicas=2), Placement(preferences=(SpreadPreference(descriptor="node.id"),))),
+        spread(an_autoscaled_spec(1, 2, "requests=20", task=with_volume().task, name="db")),
+    ],
+)
+def test_change_that_would_split_pinned_volume_is_rejected(spec):
+    swarm, _ = a_database()
+    plan = CheckDeploymentRequest(stack="", services=(PlannedService(name="db", spec=spec),))
+    with pytest.raises(FailedPrecondition, match="x-pin: false"):
+        list(check_deployment(swarm.state, plan, swarm.now, None))
+    with pytest.raises(FailedPrecondition, match="volume-pin=no"):
+        swarm.update_service("db", spec)
+    swarm.remove_service("db")
+    swarm.advance_time(60)
+    with pytest.raises(FailedPrecondition, match="volume-pin=no"):
+        swarm.create_service(spec)
+
+
+def test_pinned_volume_is_split_on_request():
+    swarm, _ = a_database()
+    swarm.update_service("db", spread(with_volume(replicas=2, keep="no")))
+    swarm.advance_time(60)
+    assert (len(copies(swarm)), len(swarm.running("db")), find_volume_problems(swarm.state)) == (2, 2, ())
+
+
+def test_service_that_is_already_split_can_be_updated_and_scaled():
+    swarm, _ = a_database()
+    spread_before_upgrade(swarm, replicas=2)
+    swarm.set_image("db", "v2")
+    swarm.scale("db", 0)
+    swarm.scale("db", 3)
+    swarm.advance_time(200)
+    assert swarm.images(swarm.running("db")) == ["v2"] * 3

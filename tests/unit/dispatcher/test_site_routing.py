@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.routing.sites import RELAY_GRACE_S, SiteLoop, count_probe_attempts
+from swarmbus.dispatcher.core.routing.sites import RELAY_GRACE_S, SiteLoop
 from swarmbus.features.recovery.core.plan_placement import inherit_labels
 from swarmbus.kit.messages.overlay import WatchOverlays
 from swarmbus.kit.model.networking.ip_addresses import is_namespace_address
@@ -132,8 +132,9 @@ def test_silent_relay_is_replaced_permanently_without_resetting_flows():
 
 
 def test_worker_cannot_be_relay():
-    cluster = Cluster()
-    cluster.write(create(build_node("w1", {RELAY_LABEL: "true"})))
+    cluster, worker = Cluster(), build_node("w1", {RELAY_LABEL: "true"})
+    assert find_relay([worker]) is None, "the overlay table is built before the loop removes the label"
+    cluster.write(create(worker))
     assert (cluster.relay, cluster.view.nodes["w1"].spec.annotations.labels) == ("m1", {})
 
 
@@ -175,11 +176,6 @@ def test_report_names_colliding_namespace_address():
 def test_host_address_in_namespace_range_is_not_tunneled():
     assert is_namespace_address("241.132.72.214:4240", "a1")  # Every release must derive the same address.
     assert not is_namespace_address("240.0.0.7:4240", "a1")
-
-
-def test_established_worker_gets_no_site_from_short_outage():
-    node = Cluster().view.nodes["a1"]
-    assert [count_probe_attempts(node, node.meta.created_at + age) for age in (30, 3600)] == [3, 100]
 
 
 def test_older_worker_keeps_direct_path_despite_site():

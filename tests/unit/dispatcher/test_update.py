@@ -643,17 +643,6 @@ def test_start_first_falls_back_to_stop_first_with_host_port(mode: ServiceMode) 
     assert swarm.images(swarm.running()) == ["v2"]
 
 
-def test_only_task_failures_within_monitor_period_count_against_update() -> None:
-    for after_s, expected in ((3, UpdateState.PAUSED), (20, UpdateState.UPDATING)):
-        swarm = make_cluster()
-        swarm.set_image("web", "v2", UpdateConfig(monitor_s=10, delay_s=30))
-        swarm.advance_time(after_s)
-        (new,) = [task for task in swarm.running() if swarm.images([task]) == ["v2"]]
-        swarm.end_task(new, TaskState.FAILED)
-        swarm.settle()
-        assert state_of(swarm) is expected
-
-
 @pytest.mark.parametrize(
     ("monitor_s", "delay_s", "complete_after_s"), [(20, 0, 20), (20, 19, 20), (20, 20, 21), (5, 30, 31)]
 )

@@ -7,6 +7,7 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Global, Replicated, RestartPolicy, ServiceMode, UpdateConfig
@@ -85,3 +86,41 @@ def test_update_outcome_is_independent_of_leader_changes(
     assert changing_leaders == single_leader or action is FailureAction.PAUSE, (
         "only a paused update may depend on timing"
     )
+
+
+def test_late_failure_does_not_pause_rollback() -> None:
+    swarm = MemorySwarm(2)
+    swarm.create_service(replicas=4)
+    swarm.settle()
+    swarm.update_service("web", replace(swarm.service().spec, rollback=UpdateConfig(delay_s=30)))
+    swarm.set_image("web", "v2")
+    swarm.advance_time(60)
+    swarm.update_service("web", rollback=True)
+    swarm.advance_time(20)
+    (restored,) = [task for task in swarm.running() if swarm.images([task]) == ["v1"]]
+    swarm.end_task(restored, TaskState.FAILED)
+    swarm.settle()
+    assert swarm.service().update_status.state is UpdateState.ROLLBACK_STARTED
+
+
+@pytest.mark.parametrize(
+    ("after_s", "end", "ratio", "expected"),
+    [
+        (3, TaskState.FAILED, 0, UpdateState.PAUSED),
+        (20, TaskState.FAILED, 0, UpdateState.PAUSED),
+        (20, TaskState.FAILED, 0.25, UpdateState.UPDATING),
+        (20, TaskState.COMPLETE, 0, UpdateState.UPDATING),
+    ],
+)
+def test_new_task_failure_counts_until_update_completes(
+    after_s: float, end: TaskState, ratio: float, expected: UpdateState
+) -> None:
+    swarm = MemorySwarm(2)
+    swarm.create_service(replicas=4)
+    swarm.settle()
+    swarm.set_image("web", "v2", UpdateConfig(monitor_s=10, delay_s=30, max_failure_ratio=ratio))
+    swarm.advance_time(after_s)
+    (new,) = [task for task in swarm.running() if swarm.images([task]) == ["v2"]]
+    swarm.end_task(new, end)
+    swarm.settle()
+    assert swarm.service().update_status.state is expected

@@ -106,7 +106,8 @@ def test_notice_lists_size_and_age_of_each_copy_when_volume_is_on_several_nodes(
     add_existing_volume(swarm, "n3", "data", 1_600_000_000.0)
     assert notices_for(swarm, with_volume()) == (
         "data is on n1 (2GiB, written 2023-11-14) and n3 (2GiB, written 2020-09-13), so db waits unless it already"
-        " uses one of them: run `swarmctl volume pin data n1` to use that copy",
+        " uses one of them: to use the copy on n1, run `swarmctl volume pin data n1`; to use the copy on n3, run"
+        " `swarmctl volume pin data n3`",
     )
 
 

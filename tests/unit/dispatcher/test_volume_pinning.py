@@ -6,6 +6,8 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
+from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
+from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.specs import (
@@ -38,6 +40,14 @@ def with_volume(name: str = "db", source: str = "data", keep: str = "", **fields
 
 def spread(spec: ServiceSpec, placement: Placement | None = None) -> ServiceSpec:
     return _replace(spec, task=_replace(spec.task, placement=placement or Placement(max_replicas=1)))
+
+
+def spread_before_upgrade(swarm: MemorySwarm, replicas: int) -> None:
+    """Spread the replicas of a service with a pinned volume, as earlier releases allowed."""
+    swarm.set_orchestration(keep_volumes=False)
+    swarm.update_service("db", spread(with_volume(replicas=replicas)))
+    swarm.set_orchestration(keep_volumes=True)
+    swarm.advance_time(60)
 
 
 def drain(swarm: MemorySwarm, node: str, *, activate: bool = False) -> None:
@@ -225,6 +235,52 @@ def test_disabling_cluster_pinning_releases_waiting_services(is_down: bool) -> N
     assert len(swarm.running("db")) == 1
 
 
+def leave_pinned_copy(setting: str, *, is_shared: bool = False) -> tuple[MemorySwarm, str, str]:
+    """Return a cluster whose database has opted out of its pin, the node that it left, and the node that it runs on."""
+    swarm, old = a_database()
+    if is_shared:
+        swarm.create_service(with_volume("web"))
+    swarm.set_orchestration(keep_volumes=setting != "cluster")
+    swarm.update_service("db", with_volume(keep="no" if setting == "mount" else ""))
+    drain(swarm, old)
+    drain(swarm, old, activate=True)
+    [task] = swarm.running("db")
+    assert task.node_id != old
+    return swarm, old, str(task.node_id)
+
+
+def restart_with_pinning(swarm: MemorySwarm, keep: str = "") -> list[str | None]:
+    """Turn pinning on again, restart the database, and return the nodes that it runs on."""
+    swarm.set_orchestration(keep_volumes=True)
+    swarm.update_service("db", with_volume(keep=keep))
+    swarm.advance_time(5)
+    swarm.end_task(swarm.running("db")[0], TaskState.FAILED)
+    swarm.advance_time(60)
+    return [task.node_id for task in swarm.running("db")]
+
+
+@pytest.mark.parametrize("keep", ["", "yes"])
+@pytest.mark.parametrize(("setting", "is_shared"), [("mount", False), ("mount", True), ("cluster", True)])
+def test_service_does_not_return_to_earlier_pin_when_pinning_resumes(setting: str, is_shared: bool, keep: str) -> None:
+    swarm, old, new = leave_pinned_copy(setting, is_shared=is_shared)
+    assert restart_with_pinning(swarm, keep) == [new]
+    assert DATA in swarm.held[NodeId(old)]
+    assert keep or "swarmctl volume pin data" in find_volume_problems(swarm.state)[0].remedy
+
+
+def test_pin_stays_while_another_service_follows_it() -> None:
+    swarm, old, _ = leave_pinned_copy("mount", is_shared=True)
+    assert pinned_volume(swarm).node_id == old
+
+
+def test_pin_that_user_sets_after_service_has_left_applies_when_pinning_resumes() -> None:
+    swarm, old, _ = leave_pinned_copy("mount")
+    result, _ = pin_volume(swarm.state, KeepVolumeRequest(name="data", node=old))
+    swarm.write(*result.ops)
+    swarm.advance_time(60)
+    assert restart_with_pinning(swarm) == [old]
+
+
 def test_enabling_pin_option_pins_volume_to_its_current_node_without_restart() -> None:
     swarm = MemorySwarm(3)
     swarm.create_service(with_volume("web", keep="no"))
@@ -268,8 +324,7 @@ def test_per_slot_volumes_stay_pinned_and_scale_down_removes_highest_slots() -> 
 def test_service_keeps_original_volume_after_spreading_and_scaling_down() -> None:
     swarm, node = a_database()
     swarm.create_service(a_service_spec("web", replicas=9))
-    swarm.update_service("db", spread(with_volume(replicas=3)))
-    swarm.advance_time(60)
+    spread_before_upgrade(swarm, replicas=3)
     assert len({task.node_id for task in swarm.running("db")}) > 1
     swarm.scale("db", 1)
     swarm.advance_time(5)

@@ -38,7 +38,8 @@ from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.support.simulated.diagnosis import why
-from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, with_volume
+from tests.unit.dispatcher.test_local_volumes import pin
+from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, spread, with_volume
 
 MOVE_REMEDY = "run `swarmctl volume mv data n2` to move db to another node"
 
@@ -415,6 +416,48 @@ def test_why_command_shows_resources_that_pinned_node_lacks() -> None:
     lacks = "20 GiB of memory requested, 16 GiB of memory free"
     assert finding.waits_for == f"node {node}, which has its volume data: {lacks}"
     assert finding.remedy == "reduce the reservations, or free resources on that node"
+
+
+def constrain(swarm: MemorySwarm, *constraints: str, keep: str = "") -> None:
+    swarm.update_service("db", spread(with_volume(keep=keep), Placement(constraints=constraints)))
+    swarm.advance_time(60)
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+@pytest.mark.parametrize("keeps_last", [False, True])
+def test_update_that_excludes_copy_in_use_offers_working_command_for_each_copy(
+    is_pinned: bool, keeps_last: bool
+) -> None:
+    swarm, first = a_database()
+    last = "n2" if first == "n1" else "n1"
+    constrain(swarm, f"node.id=={last}", keep="no")
+    constrain(swarm, f"node.id=={first}")
+    if is_pinned:
+        pin(swarm, last)
+        swarm.advance_time(60)
+    reply = why(PendingState(swarm.state), "db", swarm.now)
+    (update,) = [issue for issue in reply.issues if issue.kind == "update"]
+    assert "a choice between the copies of its volume data" in update.text
+    for each in (update, *reply.findings):
+        assert (
+            f"to use the copy on {last} (in use last), run `swarmctl volume pin data {last}` and "
+            f"`swarmctl service update --constraint-rm node.id=={first} db`; to use the copy on {first}, "
+            f"run `swarmctl volume pin data {first}`"
+        ) in each.remedy
+    pin(swarm, last if keeps_last else first)
+    if keeps_last:
+        constrain(swarm)
+    swarm.advance_time(60)
+    assert [task.node_id for task in swarm.running("db")] == [last if keeps_last else first]
+    assert findings(swarm, "db") == ()
+
+
+def test_update_that_excludes_node_with_only_copy_names_volume() -> None:
+    swarm, node = a_database()
+    constrain(swarm, f"node.id!={node}")
+    finding = findings(swarm, "db")[0]
+    assert finding.waits_for.startswith(f"node {node}, which has its volume data: does not satisfy")
+    assert finding.remedy.startswith(f"run `swarmctl service update --constraint-rm 'node.id!={node}' db`")
 
 
 def test_report_of_unavailable_volume_lists_tasks_that_wait_for_it() -> None:

@@ -15,6 +15,7 @@ from swarmbus.gateway.core.forwarding import (
     decide_retry_action,
 )
 from swarmbus.kit.errors import BY_CODE, Details, SwarmError, Unavailable
+from swarmbus.kit.messages.consensus import build_superseded_error
 
 LEADER_IS_M2 = Unavailable("m2 leads", Details(leader="m2", leader_addr="10.0.0.2:4242"))
 NO_LEADER = Unavailable("nobody leads")
@@ -50,6 +51,10 @@ def test_node_request_is_redirected_to_leader() -> None:
 
 def test_forwarded_request_is_not_forwarded_again() -> None:
     assert step(LEADER_IS_M2, RequestOrigin.MANAGER_GATEWAY) == ReturnError()
+
+
+def test_request_to_superseded_manager_fails_immediately() -> None:
+    assert step(build_superseded_error()) == ReturnError()
 
 
 def test_request_waits_when_there_is_no_leader() -> None:

@@ -19,6 +19,7 @@ async def fail(error: Exception) -> None:
     raise error
 
 
+@pytest.mark.crashes("a bug")
 @pytest.mark.parametrize(("error", "is_logged"), [(KeyError("a bug"), True), (Unavailable("away"), False)])
 def test_bug_in_unawaited_task_is_logged(error: Exception, is_logged: bool, capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
@@ -32,7 +33,7 @@ def test_bug_in_unawaited_task_is_logged(error: Exception, is_logged: bool, caps
 
 def test_watcher_reraises_unexpected_exception() -> None:
     class Connection:
-        clock, timeout_s = SystemClock(), 1.0
+        clock, timeout_s, remote = SystemClock(), 1.0, None
 
         @asynccontextmanager
         async def stream(self, *_: object) -> AsyncIterator[None]:

@@ -49,6 +49,7 @@ STORED = [
             "Image/runtimes",
             "Image/packages",
             "Firewall/task-ports",
+            "Task/loopback-ports",
             "RestoreTest/original",
             "Dispatcher/operations",
             "Gateway/task-options",

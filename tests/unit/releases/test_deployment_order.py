@@ -54,7 +54,7 @@ def test_indirect_dependencies_start_before_release_job() -> None:
 
 
 def test_database_starts_before_release_job_even_without_depends_on() -> None:
-    steps = plan(RELEASE + "}", "web: {image: 'app:2'}", "proxy: {image: nginx, depends_on: [web]}", "db: {image: db}")
+    steps = plan(RELEASE + "}", "web: {image: 'app:2'}", "proxy: {image: nginx}", "db: {image: postgres}")
     assert describe(steps) == ["db", "release db?", "web release", "proxy release"]
 
 
@@ -64,7 +64,7 @@ def test_database_starts_before_release_job_even_without_depends_on() -> None:
 def test_database_is_updated_before_release_job_only_if_it_is_not_running(
     is_running: bool, expected: list[str]
 ) -> None:
-    steps = plan("db: {image: 'db:2'}", RELEASE + "}", old=("db: {image: 'db:1'}",), is_running=is_running)
+    steps = plan("db: {image: 'mysql:9'}", RELEASE + "}", old=("db: {image: 'mysql:8'}",), is_running=is_running)
     assert describe(steps) == expected
 
 

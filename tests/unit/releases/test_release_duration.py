@@ -11,7 +11,7 @@ from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.records import ReleaseState
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck, ServiceSpec, TaskSpec, UpdateConfig
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
-from tests.unit.releases.test_release_machine import PORT, WORKS, Leader, crash_each, start
+from tests.unit.releases.test_release_machine import PORT, REFUSED, WORKS, Leader, crash_each, start
 
 WATCH_S = 15.0
 OVERHEAD_S = 0.5
@@ -76,3 +76,11 @@ def test_release_fails_when_task_crashes_after_passing_its_health_check(after_s:
     leader = Leader(swarm := start(checked_spec()), checked_spec(image="v2"))
     leader.on_pause = crash_each(swarm, "v2", 3, after_s=after_s)
     assert leader.run() is ReleaseState.FAILED
+
+
+def test_failing_port_is_retried_without_reading_stack_in_between() -> None:
+    leader, times = Leader(swarm := start(), checked_spec(endpoint=PORT)), list[float]()
+    leader.responses, leader.on_pause = {"v1": REFUSED}, lambda: times.append(swarm.now)
+    leader.run()
+    assert len(leader.probed) > 20
+    assert len(times) < 3 * len(leader.probed)

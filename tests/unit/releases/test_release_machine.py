@@ -29,6 +29,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.seeds import SEED
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
@@ -76,6 +77,8 @@ class Leader:
         images = swarm.images(state.tasks[each.task_id] for each in probes)
         results = tuple((each, self.responses[image]) for each, image in zip(probes, images, strict=True))
         self.probed += [each.task_id for each in probes]
+        for each in probes:  # An exec session is recorded as a write to its task.
+            swarm.write(build_update_op(state.tasks[each.task_id]))
         probes.clear()
         swarm.advance_time(min(request.pause_s, PROBE_S) if results else request.pause_s)
         self.on_pause()

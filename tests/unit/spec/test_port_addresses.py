@@ -49,7 +49,7 @@ def test_port_listens_on_written_addresses(written: str, expected: list[str]) ->
         (["ports: ['[::1]:80']"], "only one port"),
         (["ports: ['[fe80::1%eth0]:81:80']"], "link-local"),
         (["ports: [{target: 80, host_ip: 127.0.0.1, mode: host}]"], "in host mode"),
-        (["ports: [{target: 80, x-ingress: {address: 127.0.0.1}, mode: host}]"], "in host mode"),
+        (["ports: [{target: 80, x-ingress: {address: 127.0.0.1}, mode: host}]"], "loopback address in host mode"),
         (["ports: [{target: 80, host_ip: 127.0.0.1, x-ingress: {address: 0.0.0.0}}]"], "can't be combined"),
         (["network_mode: host, ports: ['127.0.0.1:80:80']"], "host's network"),
         (["ports: ['81:80']", "ports: ['127.0.0.1:81:80']"], "published twice"),

@@ -129,7 +129,7 @@ layout.claim()
 Path("n1/raft/lost+found").mkdir()
 assert not layout.has_store()
 Path("n1/raft/log").touch()
-layout.clear_store()
+layout.clear_store("")
 assert not layout.has_store()
 layout.undo_claim()
 layout.release()
@@ -142,7 +142,7 @@ print(sorted(os.listdir("n1")))
     assert done.stdout == "['.lock', 'left-cluster', 'raft']\n", done.stderr
 
 
-@pytest.mark.parametrize("remove", [Layout.clear_store, Layout.remove_node_state])
+@pytest.mark.parametrize("remove", [lambda layout: layout.clear_store(""), Layout.remove_node_state])
 def test_metrics_history_is_removed_by_demotion_and_leave(tmp_path: Path, remove: Callable[[Layout], None]) -> None:
     path = DispatcherSettings(state_dir=tmp_path).metrics_history_path
     for each in (tmp_path / "raft", path.parent):
@@ -170,15 +170,25 @@ def test_leaving_keeps_data_of_cluster_volume_that_is_still_published(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("marker", "may_be_superseded", "is_kept"),
-    [("superseded", False, True), ("other", True, True), ("removed", True, False), ("other", False, False)],
+    ("marker", "lineage", "is_kept"),
+    [
+        ("log", "", False),
+        ("lineage", "1/a", False),
+        ("log", "1/a", True),
+        ("lineage", "1/b", True),
+        ("lineage", "", True),
+        ("lineage", None, True),
+        ("removed", "1/a", True),
+        ("superseded", "", True),
+    ],
 )
-def test_demotion_keeps_store_that_cluster_may_lack(
-    tmp_path: Path, marker: str, may_be_superseded: bool, is_kept: bool
+def test_demotion_keeps_only_store_that_cluster_may_lack(
+    tmp_path: Path, marker: str, lineage: str | None, is_kept: bool
 ) -> None:
-    for name in ("raft", "raft.old"):
+    for name in ("raft", "raft.old", ".half-raft.old"):
         (tmp_path / name).mkdir()
-    (tmp_path / "raft" / marker).touch()
-    Layout(tmp_path).clear_store(may_be_superseded=may_be_superseded)
+    (tmp_path / "raft" / marker).write_text("1/a")
+    Layout(tmp_path).clear_store(lineage)
     assert not any((tmp_path / "raft").iterdir())
+    assert not (tmp_path / ".half-raft.old").exists()
     assert (tmp_path / "raft.old.1" / marker).exists() == is_kept

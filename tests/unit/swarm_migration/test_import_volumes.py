@@ -5,13 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.swarm_migration.core.docker_objects import DockerService, DockerSwarmState, DockerTask
+from swarmbus.features.swarm_migration.core.docker_objects import (
+    DockerNode,
+    DockerService,
+    DockerSwarmState,
+    DockerTask,
+)
 from swarmbus.features.swarm_migration.core.import_plan import plan_import
 from swarmbus.features.swarm_migration.core.steps import Action
 from swarmbus.features.swarm_migration.core.volume_checks import check_volumes
 from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey
 from tests.support.simulated.convergence import MemorySwarm
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_pinning import with_volume
@@ -23,14 +28,6 @@ def a_task(host, state="running", **fields):
     return DockerTask.parse({**task, **fields})
 
 
-@pytest.mark.parametrize(("copies", "text"), [((), "starts with an empty one"), (("n2",), "its data is on n2")])
-def test_service_without_task_history_gets_warning(copies, text):
-    swarm = MemorySwarm(2)
-    add_copies(swarm, *copies)
-    [check] = check_volumes(swarm.state, with_volume(replicas=0), [], {})
-    assert text in check.text
-
-
 def test_stopped_start_first_service_is_rejected():
     spec = replace(with_volume(), update=UpdateConfig(order=UpdateOrder.START_FIRST))
     [check] = check_volumes(MemorySwarm(2).state, spec, [a_task("far", "shutdown")], {})
@@ -38,29 +35,76 @@ def test_stopped_start_first_service_is_rejected():
 
 
 @pytest.mark.parametrize(
-    ("host", "rejects", "text"),
-    [("n2", True, "A pin applies to every service"), ("far", False, "otherwise it starts on that copy now")],
+    ("host", "text"),
+    [("n2", "A pin applies to every service"), ("far", "which has not joined")],
 )
-def test_pin_on_another_node_is_explained(host, rejects, text):
+def test_pin_on_another_node_rejects_import(host, text):
     swarm = MemorySwarm(2)
     add_copies(swarm, "n1", "n2")
     pin(swarm, "n1")
     [check] = check_volumes(swarm.state, with_volume(), [a_task(host)], {})
-    assert (check.rejects, text in check.text) == (rejects, True)
+    assert (check.rejects, text in check.text) == (True, True)
+
+
+def plan(source, slots, *, copies=(), labels=None, env=(), constraints=(), hosts=("n1", "n2")):
+    """Plan the import of a service with one mount. ``slots`` maps slots to hosts, and ``copies`` has (node, volume)."""
+    swarm = MemorySwarm(3)
+    for node in swarm.state.nodes.values():
+        swarm.change_node(node.id, description=replace(node.description, drivers=("docker",)))
+    for node, name in copies:
+        add_copies(swarm, node, key=VolumeKey(engine="docker", name=name))
+    mount = {"Type": "bind" if source.startswith("/") else "volume", "Source": source, "Target": "/data"}
+    mount |= {"VolumeOptions": {"Labels": labels}} if labels else {}
+    container = {"Image": "app:1", "Mounts": [mount], "Env": list(env)}
+    template = {"ContainerSpec": container, "Placement": {"Constraints": list(constraints)}}
+    spec = {"Name": "db", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": len(slots)}}}
+    docker = DockerSwarmState(
+        nodes=[DockerNode.parse({"ID": each, "Spec": {}, "Description": {"Hostname": each}}) for each in hosts],
+        networks=[],
+        configs=[],
+        secrets=[],
+        services=[DockerService.parse({"ID": "s", "Spec": spec})],
+        tasks=[a_task(host, ServiceID="s", Slot=slot) for slot, host in slots.items()],
+    )
+    [step] = plan_import(docker, {}, swarm.state, ["db"])
+    return step
 
 
 @pytest.mark.parametrize(
-    ("field", "text"),
-    [(".Service.ID", "can select other data"), (".Task.Slot", "slots in use: 2"), (".Node.Hostname", "slot 2 on n2")],
+    ("source", "slots", "options", "text"),
+    [
+        ("v{{.Service.ID}}", {1: "n2"}, {}, "can select other data"),
+        ("v{{.Task.Slot}}", {2: "n2"}, {"copies": [("n2", "v2")]}, "slots in use: 2"),
+        ("/srv/{{.Task.Slot}}", {1: "n1", 2: "n2"}, {}, "another replica's host"),
+        ("v{{.Node.Hostname}}", {1: "far"}, {}, "far, which has not joined"),
+        ("v{{.Node.Hostname}}", {}, {}, "--constraint-add"),
+        ("v", {1: "far"}, {"labels": {PIN_LABEL: "no"}}, "far, which has not joined"),
+        ("v", {1: "n2"}, {"labels": {PIN_LABEL: "no"}}, "does not report it"),
+        ("/srv/db", {1: "n2"}, {"env": ["DIR={{.Node.ID}}"]}, "gets another value"),
+        ("/srv/db", {2: "n2"}, {"env": ["DIR={{.Task.Slot}}"]}, "gets another value"),
+        ("v", {}, {"hosts": ("n1", "far")}, "join far"),
+        ("v", {}, {"hosts": ("n1", "far"), "copies": [("n1", "v")]}, "join far"),
+    ],
 )
-def test_import_by_name_only_warns_about_template(field, text):
-    swarm = MemorySwarm(2)
-    add_copies(swarm, "n2", key=VolumeKey(engine="docker", name="v2"))
-    mount = {"Type": "volume", "Source": "v{{" + field + "}}", "Target": "/data"}
-    template = {"ContainerSpec": {"Image": "app:1", "Mounts": [mount]}}
-    spec = {"Name": "db", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 1}}}
-    services, tasks = [DockerService.parse({"ID": "s", "Spec": spec})], [a_task("n2", ServiceID="s", Slot=2)]
-    docker = DockerSwarmState(nodes=[], networks=[], configs=[], secrets=[], services=services, tasks=tasks)
-    [step] = plan_import(docker, {}, swarm.state, ["db"])
-    assert step.action is Action.CREATE
-    assert text in "".join(step.warnings)
+def test_import_by_name_is_blocked_when_service_could_start_on_other_data(source, slots, options, text):
+    step = plan(source, slots, **options)
+    assert step.is_blocked
+    assert text in step.why
+
+
+@pytest.mark.parametrize(("source", "labels"), [("v{{.Node.Hostname}}", None), ("v", {PIN_LABEL: "no"})])
+def test_import_by_name_keeps_service_on_host_of_its_unpinned_volume(source, labels):
+    step = plan(source, {1: "n2"}, copies=[("n2", "v")], labels=labels)
+    assert (step.action, step.service.constraints) == (Action.CREATE, ("node.hostname==n2",))
+    assert step.waits_for_docker
+
+
+def test_import_by_name_leaves_replicas_with_own_volumes_to_their_pins():
+    step = plan("v{{.Task.Slot}}", {1: "n1", 2: "n2"}, copies=[("n1", "v1"), ("n2", "v2")])
+    assert (step.action, step.service.constraints) == (Action.CREATE, ())
+
+
+@pytest.mark.parametrize("options", [{}, {"hosts": ("n1", "far"), "constraints": ["node.hostname==n1"]}])
+def test_service_without_tasks_is_imported_when_its_possible_hosts_have_joined(options):
+    step = plan("v", {}, **options)
+    assert (step.action, step.warnings) == (Action.CREATE, ())

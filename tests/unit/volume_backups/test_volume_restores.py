@@ -38,7 +38,7 @@ from tests.unit.dispatcher.test_volume_pinning import (
     drain,
     pinned_volume,
     reconnect,
-    spread,
+    spread_before_upgrade,
     with_volume,
 )
 from tests.unit.dispatcher.test_why_findings import only_finding
@@ -412,8 +412,7 @@ def test_restore_is_canceled_while_task_still_writes_to_unavailable_volume(cause
 @pytest.mark.parametrize(("name", "fields"), [("db", {"replicas": 3}), ("logs", {"mode": Global()})])
 def test_tasks_that_ignore_pin_are_guarded_on_pinned_copy_and_reported_on_others(name, fields):
     swarm, node = a_database()
-    spec = spread(with_volume(name, **fields))
-    swarm.update_service(name, spec) if name == "db" else swarm.create_service(spec)
+    spread_before_upgrade(swarm, **fields) if name == "db" else swarm.create_service(with_volume(name, **fields))
     swarm.advance_time(60)
     guards = {(task.node_id == node, assignment(swarm, task).pinned_volumes) for task in swarm.running(name)}
     assert guards == {(True, ("data",)), (False, ())}

@@ -129,7 +129,7 @@ class DockerEngineClient:
                 await self._refresh_info()
                 self.problem = self._no_gpus = ""
                 self.run += 1
-                self._wake_container_watchers(None)
+                self.wake_container_watchers(None)
                 pause_s = RECONNECT_FIRST_S
                 async with TaskOwner("docker") as owner:
                     watches = (
@@ -143,7 +143,7 @@ class DockerEngineClient:
                 self.problem = str(error)
             self.info = None
             self._changed.notify_all()
-            self._wake_container_watchers(None)
+            self.wake_container_watchers(None)
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, RECONNECT_MAX_S)
 
@@ -553,7 +553,7 @@ class DockerEngineClient:
                     self.oom_events[name] = self.oom_events.get(name, 0) + 1
                 elif event.get("Action") == "destroy":
                     self.oom_events.pop(attributes.get("name"), None)
-                self._wake_container_watchers(standalone_task or attributes.get("name"))
+                self.wake_container_watchers(standalone_task or attributes.get("name"))
                 if event.get("Action") == "start":
                     await self._kill_if_task_finished(attributes.get("name", ""), attributes)
 
@@ -597,11 +597,11 @@ class DockerEngineClient:
                 now = {each.name: each.state_and_health for each in containers}
                 for name in before.keys() | now.keys():
                     if before.get(name) != now.get(name):
-                        self._wake_container_watchers(name)
+                        self.wake_container_watchers(name)
                 before = now
                 await self._refresh_info()
 
-    def _wake_container_watchers(self, name: str | None) -> None:
+    def wake_container_watchers(self, name: str | None) -> None:
         names = list(self._watched) if name is None else [name]
         for each in names:
             for event in self._watched.get(each, ()):

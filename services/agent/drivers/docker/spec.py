@@ -6,7 +6,7 @@ error that names the field.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from msgspec import Struct
@@ -17,7 +17,7 @@ from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
 from swarmbus.agent.drivers.docker import devices as docker_devices
 from swarmbus.agent.drivers.docker.networks import build_endpoint_config, is_overlay
-from swarmbus.agent.drivers.docker.state import format_port_and_protocol
+from swarmbus.agent.drivers.docker.state import LOOPBACK_LABEL, format_port_and_protocol
 from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.agent.drivers.task_files import (
@@ -26,10 +26,10 @@ from swarmbus.agent.drivers.task_files import (
     decode_secret_env_vars,
 )
 from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, to_engine_network_name
-from swarmbus.kit.model.networking.ingress import ANY_ADDRESSES, effective_port
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, HealthCheck, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields, get_non_default_fields
+from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import render_resolv_conf
 
 DRIVER = "docker"
@@ -161,17 +161,19 @@ def build_container_config(
     *,
     addr: str,
     files: Mapping[str, Path],
+    hidden: Collection[str] = (),
     note: str = "",
     engine: EngineFeatures = DEFAULT_FEATURES,
 ) -> Json:
     """Return the body of the engine's create request.
 
     ``files`` maps container paths to host files, which are mounted read-only. ``note`` is a note for users, such as the
-    image that a tag resolved to.
+    image that a tag resolved to. The ``hidden`` ports, such as ``80/tcp``, are bound to loopback instead of ``addr``.
     """
     container = substitute_ports_in_spec(bundle.container, container_ports_by_name(bundle))
     devices = (*container.devices, *(device for device in bundle.devices if device not in container.devices))
-    bindings = _build_port_bindings(bundle, addr)
+    bindings = _build_port_bindings(bundle, addr, hidden)
+    notes = {IMAGE_LABEL: note, LOOPBACK_LABEL: ",".join(sorted(hidden))}
     config: Json = {
         "Image": container.image,
         "Entrypoint": list(container.command) or None,
@@ -182,7 +184,7 @@ def build_container_config(
             *container.env,
             *decode_secret_env_vars(bundle, container_ports_by_name(bundle)),
         ],
-        "Labels": {**container.labels, **_build_container_labels(bundle), **({IMAGE_LABEL: note} if note else {})},
+        "Labels": {**container.labels, **_build_container_labels(bundle), **{k: v for k, v in notes.items() if v}},
         "Hostname": container.hostname,
         "WorkingDir": container.dir,
         "User": container.user,
@@ -241,25 +243,23 @@ def build_resolv_conf(bundle: TaskBundle, domains: Iterable[str]) -> str:
     return render_resolv_conf(bundle.overlay.name_servers, container.dns_search or domains, container.dns_options)
 
 
-def _build_port_bindings(bundle: TaskBundle, addr: str) -> dict[str, list[Json]]:
+def _build_port_bindings(bundle: TaskBundle, addr: str, hidden: Collection[str]) -> dict[str, list[Json]]:
     """Return the host ports of each container port.
 
     A host-mode port listens on all addresses, as in Docker, unless it has the ``address`` option. A port that only the
     gateways use listens on ``addr``, because a node without a firewall would expose it on every other address too.
     """
-    ports = (effective_port(each, bundle.spec.annotations.labels) for each in bundle.spec.endpoint.ports)
-    limited = {each.target_port for each in ports if {*each.ingress.addresses} - {*ANY_ADDRESSES}}
-    hidden: dict[str, list[Json]] = {}
-    published: dict[str, dict[int, Json]] = {}
+    shared = {format_port_and_protocol(need) for need in bundle.ports if need.is_on_all_addresses}
+    found: dict[str, dict[tuple[str, int] | None, Json]] = {}
     for need in bundle.ports:
         key, number = format_port_and_protocol(need), str(need.fixed_port or "")
+        bindings = found.setdefault(key, {})
         if need.publish_mode is PublishMode.HOST:
-            host = addr if need.target_port in limited else ""
-            published.setdefault(key, {})[need.fixed_port] = {"HostIp": host, "HostPort": number}
-        else:
-            hidden[key] = [{"HostIp": addr, "HostPort": number}]
-    # The gateways also use a host-mode port if it has the same target.
-    return hidden | {key: list(each.values()) for key, each in published.items()}
+            for host in need.addresses or ("",):
+                bindings[host, need.fixed_port] = {"HostIp": host, "HostPort": number}
+        elif key not in shared:
+            bindings[None] = {"HostIp": LOOPBACK if key in hidden else addr, "HostPort": number}
+    return {key: list(each.values()) for key, each in found.items()}
 
 
 def _build_host_config(

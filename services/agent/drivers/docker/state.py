@@ -19,6 +19,7 @@ from swarmbus.agent.core.probes import format_probe_failure
 from swarmbus.agent.drivers.api import Exit, Stats
 from swarmbus.agent.drivers.docker.image_rules import EngineImage, normalize_name
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.messages.session import PortAccess
 from swarmbus.kit.model.networking.engine_names import BUILD_LABEL
 from swarmbus.kit.model.networking.ingress import ANY_ADDRESSES
 from swarmbus.kit.model.objects import PortStatus
@@ -26,7 +27,10 @@ from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.storage.local_volumes import is_stored_on_node
 from swarmbus.kit.model.syntax.image_names import short_digest
+from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
+LOOPBACK_LABEL: Final = "swarmbus.loopback-ports"
+"""The container's ports that are bound to loopback although the node has another address."""
 LOCAL: Final = "local"
 """The engine's built-in volume driver."""
 ANONYMOUS: Final = "com.docker.volume.anonymous"
@@ -312,10 +316,24 @@ class InspectedContainer(msgspec.Struct, frozen=True):
     def ended(self) -> bool:
         return self.state.status in {"exited", "dead"}
 
-    def has_ports_on_other_address(self, addr: str) -> bool:
-        """Return whether the container was created with a host port on a specific address other than ``addr``."""
-        hosts = {each.ip for bindings in (self.host_config.ports or {}).values() for each in bindings or ()}
-        return bool(hosts - {"", addr, *ANY_ADDRESSES})
+    def is_hidden(self, key: str, binding: HostPortBinding) -> bool:
+        """Return whether a binding of a port, such as ``80/tcp``, is on loopback to keep other hosts out."""
+        return binding.ip == LOOPBACK and key in (self.config.labels or {}).get(LOOPBACK_LABEL, "").split(",")
+
+    def contradicts(self, access: Mapping[str, PortAccess]) -> bool:
+        """Return whether other hosts can connect to a restricted port, or can't connect to a listed one."""
+        for key, bindings in (self.host_config.ports or {}).items():
+            is_hidden = any(self.is_hidden(key, each) for each in bindings or ())
+            if access.get(key) is (PortAccess.LISTED if is_hidden else PortAccess.RESTRICTED):
+                return True
+        return False
+
+    def has_ports_on_other_address(self, addr: str, ports: tuple[PortNeed, ...]) -> bool:
+        """Return whether the container has a host port on an address that is neither ``addr`` nor one of ``ports``."""
+        bound = (self.host_config.ports or {}).items()
+        hosts = {each.ip for key, bindings in bound for each in bindings or () if not self.is_hidden(key, each)}
+        requested = {each for need in ports for each in need.addresses}
+        return bool(hosts - {"", addr, *ANY_ADDRESSES, *requested})
 
     @property
     def unhealthy(self) -> bool:
@@ -377,21 +395,28 @@ def build_port_statuses(
     """
     bound = container.network.ports or {}
     found: list[PortStatus] = []
-    for need in ports:
-        bindings = bound.get(format_port_and_protocol(need)) or []
-        if host_network:
-            number = need.target_port
-        elif bindings:
-            is_bound = any(each.port == str(need.fixed_port) for each in bindings)
-            number = need.fixed_port if is_bound else int(bindings[0].port)
-        else:
-            number = 0
+    routed = {format_port_and_protocol(need) for need in ports if need.publish_mode is PublishMode.INGRESS}
+    # The gateways use the first status of a target port, and may be unable to reach a port's own address.
+    for need in sorted(ports, key=lambda each: bool(each.addresses) and format_port_and_protocol(each) in routed):
+        binding = _find_binding(need, ports, bound.get(format_port_and_protocol(need)) or [])
         status = partial(PortStatus, name=need.name, target_port=need.target_port, protocol=need.protocol.value)
-        if number:
-            found.append(status(port=number))
+        if host_network:
+            found.append(status(port=need.target_port))
+        elif binding is not None:
+            is_on_own_address = binding.ip in need.addresses and binding.ip not in ANY_ADDRESSES
+            is_on_own_address |= container.is_hidden(format_port_and_protocol(need), binding)
+            found.append(status(port=int(binding.port), address=binding.ip if is_on_own_address else ""))
         elif is_internal and container.network.address and need.publish_mode is PublishMode.INGRESS:
             found.append(status(port=need.target_port, address=container.network.address))
     return tuple(found)
+
+
+def _find_binding(
+    need: PortNeed, ports: tuple[PortNeed, ...], bindings: list[HostPortBinding]
+) -> HostPortBinding | None:
+    """Return the binding that was created for a port, among those of its target."""
+    others = {address for each in ports for address in each.addresses} - {*need.addresses}
+    return min(bindings, key=lambda each: (each.port != str(need.fixed_port), each.ip in others), default=None)
 
 
 class _CpuUsage(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import posixpath
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -59,6 +59,7 @@ from swarmbus.agent.drivers.task_ports import ChosenPort
 from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, find_cgroups_of_process
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.logs import LogOptions
+from swarmbus.kit.messages.session import PortAccess
 from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.specs import FileTarget
@@ -91,8 +92,9 @@ class DockerController:
         self._bundle = bundle
         self._addr = context.addr
         self._is_addr_known = context.is_addr_known
-        self._is_stranded = False
-        """Whether the container is stopped because its ports are on a former address of the node."""
+        self._stop_reason: ReasonCode | None = None
+        """Set if the container is stopped because its ports are on the wrong address."""
+        self._access: dict[str, PortAccess] = {}
         self._node_ports = context.ports
         self._host_ports: dict[PortNeed, ChosenPort] = {}
         self._credentials = context.credentials
@@ -115,6 +117,19 @@ class DockerController:
         """Store the updated bundle. A running container doesn't change."""
         self._bundle = bundle
 
+    def set_port_access(self, access: Mapping[str, PortAccess]) -> None:
+        routed = {} if self._addr == LOOPBACK else self._get_routed_ports()
+        before, self._access = self._access, {key: each for key, each in access.items() if key in routed}
+        if self._access != before:
+            self._engine.wake_container_watchers(self._name)
+
+    def _get_routed_ports(self) -> dict[str, PortNeed]:
+        """Return the ports that get a host port only for the gateways, by target."""
+        ports = () if get_primary_network(self._bundle) == "host" else self._bundle.ports
+        shared = {format_port_and_protocol(need) for need in ports if need.is_on_all_addresses}
+        routed = {format_port_and_protocol(need): need for need in ports if need.publish_mode is PublishMode.INGRESS}
+        return {key: need for key, need in routed.items() if key not in shared}
+
     async def prepare(self) -> None:
         engine = await self._engine.get_features()
         allocated = allocated_devices(self._bundle.task.generic, engine.devices)
@@ -133,7 +148,10 @@ class DockerController:
             with ExitStack() as on_failure:
                 on_failure.callback(self._release_host_ports)
                 bundle = replace(bundle, ports=tuple(map(self._assign_host_port, bundle.ports)))
-                config = build_container_config(bundle, addr=self._addr, files=files, note=note, engine=engine)
+                hidden = [key for key, each in self._access.items() if each is not PortAccess.LISTED]
+                config = build_container_config(
+                    bundle, addr=self._addr, hidden=hidden, files=files, note=note, engine=engine
+                )
                 await retry_after_cleanup(partial(self._create_container, config), self._free_space)
                 on_failure.pop_all()
         except AlreadyExists as error:
@@ -170,19 +188,21 @@ class DockerController:
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         network = get_primary_network(self._bundle)
-        needs = {format_port_and_protocol(need): need for need in self._bundle.ports}
-        for need in self._bundle.ports:
-            if need.publish_mode is PublishMode.HOST:
-                needs.pop(format_port_and_protocol(need), None)
-        if not needs or network == "host" or (container := await self._find_container()) is None:
+        ports, needs = self._bundle.ports, self._get_routed_ports()
+        if not needs or (container := await self._find_container()) is None:
             return ()
         bindings = container.network.ports or container.host_config.ports or {}
         addresses = await self._list_bridge_addresses(container)
         found: list[TaskEndpoint] = []
         for key, need in needs.items():
             endpoint = partial(TaskEndpoint, protocol=need.protocol, is_open_to_network=network != "bridge")
-            found += [endpoint(port=int(each.port)) for each in bindings.get(key) or () if each.port]
-            found += [endpoint(port=need.target_port, address=address) for address in addresses]
+            hosted = [each for each in ports if each.addresses and format_port_and_protocol(each) == key]
+            own = [
+                each for each in bindings.get(key) or () if each.port and not _is_published(each.ip, each.port, hosted)
+            ]
+            found += [endpoint(port=int(each.port)) for each in own]
+            if not hosted:  # The engine forwards a host-mode port's clients to the container's own address.
+                found += [endpoint(port=need.target_port, address=address) for address in addresses]
         return tuple(found)
 
     async def _list_bridge_addresses(self, container: InspectedContainer) -> list[str]:
@@ -313,9 +333,9 @@ class DockerController:
                     # the container is removed.
                     self._files.remove(self._bundle.id)
                     return end
-                # An engine can't change a container's ports, so only a new task can listen on the node's new address.
-                if self._is_addr_known and container.has_ports_on_other_address(self._addr):
-                    self._is_stranded = True
+                # An engine can't change a container's ports, so only a new task can listen on another address.
+                if (reason := self._find_reason_to_rebind(container)) is not None:
+                    self._stop_reason = reason
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
                     continue
                 # A container's process shows that it stopped with its engine, if the agent can see that process. With
@@ -330,10 +350,15 @@ class DockerController:
                     )
                 await changed.wait()
 
+    def _find_reason_to_rebind(self, container: InspectedContainer) -> ReasonCode | None:
+        if self._is_addr_known and container.has_ports_on_other_address(self._addr, self._bundle.ports):
+            return ReasonCode.ADDRESS_CHANGED
+        return ReasonCode.PORT_ACCESS_CHANGED if container.contradicts(self._access) else None
+
     async def _get_exit(self, container: InspectedContainer) -> api.Exit:
         """Return a container's exit result. An application may exit with 0 when the engine stops it."""
-        if self._is_stranded:
-            return build_node_exit(ReasonCode.ADDRESS_CHANGED)
+        if self._stop_reason is not None:
+            return build_node_exit(self._stop_reason)
         end = exit_status(container)
         if not end.oom and await self._engine.has_restarted_since(end.finished_at):
             return build_node_exit(ReasonCode.ENGINE_STOPPED)
@@ -569,6 +594,10 @@ class DockerController:
             raise api.Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.get_task_directory(bundle.id)
         return {get_container_path(file.payload): top / file.name for file in files}
+
+
+def _is_published(address: str, port: str, needs: list[PortNeed]) -> bool:
+    return any(address in each.addresses and each.fixed_port in {0, int(port)} for each in needs)
 
 
 def _has_process(container: InspectedContainer) -> bool:

@@ -75,6 +75,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether a service is about to be written by a rollback, with a spec that may be an operator's."""
     list_traffic_holds: Callable[[Resource], Iterable[TrafficHold]] | None = None
     """Returns the holds of a resource that records a deployment in progress."""
+    get_watch_period: Callable[[StoreView, Service], float] = lambda view, service: 0.0
+    """Returns the seconds for which a service's new tasks must keep running before their version counts as working."""
     stack_history: StackHistory | None = None
     """The record of the deployments of stacks. At most one feature has it."""
 

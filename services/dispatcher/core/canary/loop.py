@@ -4,8 +4,8 @@ Each step starts new tasks alongside the stable tasks. When they are running, ga
 traffic, and the step's timer starts. If the canary fails, the update is rolled back, and the stable tasks are still
 running. If evidence of harm remains but doesn't justify a rollback, the update is paused.
 
-Invariant: the loop promotes a canary only with evidence that it works. That is enough HTTP responses, or else a passed
-check of its ports, which the releases feature performs. For a service without a port to check, it is the running tasks.
+Invariant: the loop promotes a canary only with evidence that it works. Its tasks must outlast a release's crash watch
+in the last step. A service with ports also needs enough HTTP responses, or else to pass the releases feature's check.
 
 The loop's work queue is keyed by service ID.
 """
@@ -18,6 +18,7 @@ from math import floor
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.canary.analysis import RESPONSES_MIN, CanaryAnalysis, Check
 from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CanaryObservation, CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.canary.slots import CanarySlotPlanner
@@ -35,6 +36,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     NewId,
 )
 from swarmbus.dispatcher.core.versions import canary_transitions as transitions
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task
@@ -288,7 +290,11 @@ class CanaryLoop:
         if step.is_manual or observed_s < step.duration_s or observation.failure:
             return service
         has_http = transitions.has_http_port(service.spec)
-        if canary.step + 1 < len(service.spec.update.canary) or (has_http and analysis.canary.total >= RESPONSES_MIN):
+        if canary.step + 1 < len(service.spec.update.canary):
+            return transitions.advance_canary(service)
+        if any(observation.get_elapsed_s(now) < part.get_watch_period(view, service) for part in load_parts(RulesPart)):
+            return service
+        if has_http and analysis.canary.total >= RESPONSES_MIN:
             return transitions.advance_canary(service)
         return service if has_http and not is_overdue else _decide_by_check(service, observation, now)
 

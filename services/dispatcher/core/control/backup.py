@@ -34,7 +34,6 @@ from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.control.stored_operations import stop_restored_operation
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.local_volumes.affinity import (
-    UNKNOWN_NODE,
     build_former_node,
     build_unknown_node,
     find_slot_pinned_volumes,
@@ -80,7 +79,7 @@ from swarmbus.kit.model.security.sign_ins import is_sign_ins_resource
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.specs import NodeSpec, Replicated, ReplicatedJob
 from swarmbus.kit.model.states import TaskState, UpdateState
-from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, get_volume_key
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_migration
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas

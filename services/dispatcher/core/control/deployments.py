@@ -15,6 +15,7 @@ from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_use
 from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.port_shares import check_port_usage, get_stored_cost, measure_port_usage
+from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, find_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
@@ -22,6 +23,7 @@ from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.kit.messages.control import (
+    ALL_PROTECTIONS,
     CreateServiceRequest,
     RemoveServiceRequest,
     build_spec_update,
@@ -38,7 +40,7 @@ from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.port_protections import build_removal_error, list_protections_lost_in_move
+from swarmbus.kit.model.port_protections import build_removal_error, list_enforced_ports, list_protections_lost_in_move
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -92,7 +94,7 @@ def _check_moved_ports(request: CheckDeploymentRequest, before: Iterable[Service
         yield
         takers = (each.spec for each in request.services if each.spec and each.name != old.annotations.name)
         for taker in takers:
-            if lost := list_protections_lost_in_move(old, taker):
+            if lost := list_protections_lost_in_move(list_enforced_ports(old), taker):
                 raise build_removal_error(f"{old.annotations.name}, which moves to {taker.annotations.name}", lost)
 
 
@@ -105,7 +107,8 @@ class _Trial:
         self._permissions = PermissionCheck(user, state)
 
     def commit(self, handler: Callable[[], RequestResult], request: object = None) -> None:
-        result, state = self._permissions.evaluate(handler, request), self.state
+        state = self.state
+        result = track_released_ports(state, request, self._permissions.evaluate(handler, request), self._now)
         outcome, _ = state.apply(Transaction(client="check", sequence=state.version + 1, at=self._now, ops=result.ops))
         if outcome.conflict is not None:
             raise conflict_to_user_error(outcome.conflict)
@@ -131,7 +134,9 @@ class _Trial:
         # to create the service then fails, because the name is taken.
         if old is None or old.spec.annotations.labels.get(STACK_LABEL, "") != stack:
             if planned.spec is not None:
-                create, fresh_id = CreateServiceRequest(spec=planned.spec), ServiceId(f"planned-{state.version}")
+                dropped = (ALL_PROTECTIONS,) if drops_protections else ()
+                create = CreateServiceRequest(spec=planned.spec, dropped_protections=dropped)
+                fresh_id = ServiceId(f"planned-{state.version}")
                 self.commit(partial(create_service, state, create, fresh_id, self._now, self._raft), create)
         elif planned.spec is None:
             self.commit(partial(remove_service, state, RemoveServiceRequest(service_id=old.id)))

@@ -43,7 +43,7 @@ def find_missing_policy_objects(view: StoreView, spec: ServiceSpec) -> Iterator[
 def find_bypassing_ports(spec: ServiceSpec) -> Iterator[Problem]:
     """Yield a problem for each port that can't have the access controls of its target. ``spec`` must be valid."""
     for index, reason in find_uncovered_ports(spec):
-        hint = "remove or change this port, or give it the option public if anyone may use it"
+        hint = "remove or change this port; if its target has no login and anyone may use it, give it the option public"
         yield Problem(path=f"endpoint.ports[{index}]", reason=reason, hint=hint)
 
 

@@ -25,6 +25,7 @@ from swarmbus.dispatcher.core.control.port_policies import (
 )
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
 from swarmbus.dispatcher.core.leases.stored import find_managers_without_leases
+from swarmbus.dispatcher.core.local_volumes.splits import check_volumes_not_split
 from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
@@ -121,6 +122,7 @@ def create_service(
     job_status = JobStatus(last_execution=now) if is_job(spec) else None
     service = Service(id=service_id, spec=spec, job_status=job_status, has_policy_labels=has_policy_labels(spec))
     check_one_writer(view, service)
+    check_volumes_not_split(view, service)
     return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
 
 
@@ -155,6 +157,7 @@ def update_service(
         if not request.drops_protections and (removed := list_removed_protections(service.spec, fresh.spec)):
             raise build_removal_error(service.name, removed)
         check_ports_reach_old_tasks(view, service, fresh)
+        check_volumes_not_split(view, fresh)
     check_one_writer(view, fresh)
     fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
     ops: tuple[Op, ...] = (build_update_op(fresh, base=service.meta.version),)

@@ -16,10 +16,8 @@ from swarmbus.dispatcher.core.control.nodes import describe_directories_on_node,
 from swarmbus.dispatcher.core.health.context import IssueContext, format_finding, is_node_down
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, describe_node_outage
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.health.remedies import suggest_directory_fix
 from swarmbus.dispatcher.core.health.sites import find_site_issues
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
-from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
 from swarmbus.dispatcher.core.local_volumes.problems import (
     build_blocked_wake_finding,
@@ -55,7 +53,9 @@ from swarmbus.kit.model.status.node_status_messages import (
     format_node_state,
     has_duplicate_identity,
 )
+from swarmbus.kit.model.status.rejection_remedies import suggest_directory_fix
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE
 from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.model.typed_data.node_reports import FAILED_PROCESSES, HOST_FIREWALL
 

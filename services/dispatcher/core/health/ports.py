@@ -157,7 +157,8 @@ def _find_unpublished_port_issue(service: Service) -> Iterator[Issue]:
     if missing := [each for each in removed if each not in map(format_port_numbers, service.spec.endpoint.ports)]:
         text = f"service {service.name} no longer publishes {', '.join(missing)}, which bypassed its access controls"
         remedy = suggest(
-            "if anyone may use such a port, publish it again with the option public. Otherwise, run ",
+            "if anyone may use such a port, publish it again with the option public, as an HTTP port if its target has a "
+            "login. Otherwise, run ",
             swarmctl("service update --label-rm", UNPUBLISHED_LABEL, service.name),
         )
         yield build_service_issue("port", service, WARN, text, "unpublished", remedy=remedy)

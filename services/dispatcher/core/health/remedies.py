@@ -6,8 +6,6 @@ must choose are placeholders, such as FILE. ``tests/shell/observability/test_why
 
 from __future__ import annotations
 
-import shlex
-
 from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.kit.features import load_parts
@@ -18,7 +16,8 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
-from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, host_script, suggest, swarmctl
+from swarmbus.kit.model.status.rejection_remedies import suggest_rejection_fix
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_migration
@@ -30,6 +29,7 @@ JOB_REMEDY = (
 )
 REDEPLOY_REMEDY = "fix the cause and deploy again"
 FOREGROUND_REMEDY = f"run the process in the foreground (nginx: `daemon off;`); {JOB_REMEDY}"
+_MOUNT_CODES = frozenset({ReasonCode.DIRECTORY_MISSING, ReasonCode.DIRECTORY_LOST, ReasonCode.HOST_VOLUME_DENIED})
 
 
 def format_logs_command(service: Service) -> Remedy:
@@ -67,25 +67,6 @@ def suggest_registry_login(service: Service, task: Task | None) -> Remedy:
     )
 
 
-def suggest_directory_fix(path: str, node: str) -> Remedy:
-    """Return the remedy for a service that needs a node's directory. A task would start on a partial copy too."""
-    return suggest(
-        f"if {node} still has the data, let the service run there again. Or copy {path} to an available node, under "
-        f"a temporary name until the copy is complete. ",
-        _suggest_start_without_data(path),
-    )
-
-
-def _suggest_start_without_data(path: str) -> Remedy:
-    quoted = shlex.quote(path)
-    return suggest(
-        "To start without the data, run ",
-        host_script(f"mkdir -p {quoted} && touch {quoted}"),
-        " on that node. For logs or a cache, set volume-pin=no,bind-create-src on the mount, or "
-        "`bind: {x-pin: false, create_host_path: true}` in a stack file",
-    )
-
-
 def suggest_memory_fix(service: Service) -> Remedy:
     if not (limit := service.spec.task.resources.limits.memory_bytes):
         return suggest("it has no memory limit, so reduce the memory use of the tasks on its node, or add memory there")
@@ -109,15 +90,8 @@ def suggest_exit_fix(service: Service, task: Task) -> Remedy:
         return suggest(remedy, suggest_registry_login(service, task))
     if code is ReasonCode.OUT_OF_MEMORY and service.spec.task.resources.limits.memory_bytes:
         return suggest_memory_fix(service)
-    if code is ReasonCode.DIRECTORY_MISSING:
-        return suggest_directory_fix(reason.detail, reason.subject)
-    if code is ReasonCode.DIRECTORY_LOST:
-        advice = f"mount the disk that has {reason.detail} on the task's node, and the task starts automatically. "
-        return suggest(advice, _suggest_start_without_data(reason.detail))
-    if code is ReasonCode.HOST_VOLUME_DENIED:
-        return suggest(f"as an admin, mount another volume, or review {name}, remove it, and deploy it again")
-    if task.status.state is TaskState.REJECTED:
-        return suggest("correct the service's settings, or fix the problem on the node")
+    if task.status.state is TaskState.REJECTED or code in _MOUNT_CODES:
+        return suggest_rejection_fix(reason, name)
     remedy = suggest("fix the cause of the failure; check ", format_logs_command(service))
     if code is ReasonCode.NEVER_HEALTHY:
         return suggest(remedy, ", or allow more time for startup with --health-start-period")

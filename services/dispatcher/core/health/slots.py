@@ -51,6 +51,7 @@ from swarmbus.dispatcher.core.tasks.dependencies import list_unmet_dependencies
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_slot_eligible
 from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.tasks.lifecycle import (
+    RECOVERED_S,
     exited_on_its_own,
     get_job_iteration,
     get_restart_policy,
@@ -96,8 +97,6 @@ INSPECTED_TASKS_MAX = 100
 """The maximum number of tasks to inspect per service. If more tasks are affected, they are assumed to share a cause."""
 BLOCKED_S = 15.0
 """How long a task can be blocked before that counts as an issue. A normal deployment needs some of this time."""
-RECOVERED_S = 60.0
-"""A task that ran for this long ended a series of failures, unless that keeps happening in a slow crash loop."""
 CRASH_LOOP_FAILURES_MIN = 3
 """The number of consecutive failures from which a slot can be in a slow crash loop."""
 

@@ -15,9 +15,8 @@ from swarmbus.dispatcher.core.health.remedies import (
     format_restart_command,
     format_rollback_command,
 )
-from swarmbus.dispatcher.core.health.slots import RECOVERED_S
 from swarmbus.dispatcher.core.metrics.traffic import WINDOW_MIN_S, ServerErrors
-from swarmbus.dispatcher.core.tasks.lifecycle import get_task_finish_time, is_job, is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import RECOVERED_S, get_task_finish_time, is_job, is_task_running
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Config, Secret, Service, Task, get_stack_name

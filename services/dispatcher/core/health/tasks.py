@@ -17,11 +17,10 @@ from swarmbus.dispatcher.core.health.remedies import (
     suggest_exit_fix,
     suggest_registry_login,
 )
+from swarmbus.dispatcher.core.health.volume_issues import diagnose_volume_node
 from swarmbus.dispatcher.core.local_volumes.affinity import is_waiting_for_pinned_node
 from swarmbus.dispatcher.core.local_volumes.problems import (
-    VolumeWaitReason,
     diagnose_volume_wait,
-    find_task_pinned_volumes,
 )
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
 from swarmbus.dispatcher.core.orchestrator.restart import job_reschedule_time
@@ -50,7 +49,6 @@ from swarmbus.kit.model.workloads.completion import (
     is_migration,
 )
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
-from swarmbus.kit.state.view import get_node_name
 
 EXITED_WITH_ZERO = "exited with code 0"
 CRASH_LOOP_ATTEMPTS_MIN = 3
@@ -84,7 +82,9 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
         return _diagnose_terminated_task(view, service, task, now)
     if not tasks.is_task_active(task):
         return _diagnose_stopping_task(view, task)
-    held = diagnose_volume_wait(view, service, task) or _diagnose_pinned_node(view, service, task, placements)
+    held = diagnose_volume_wait(view, service, task)
+    if held is None and state is TaskState.PENDING and task.node_id is not None:
+        held = diagnose_volume_node(view, service, task, placements)
     if held is not None and (state < TaskState.ASSIGNED or is_waiting_for_pinned_node(view, task)):
         found = _build_task_finding(
             view, task, held.waits_for, since=held.since or task.meta.created_at, remedy=held.remedy
@@ -413,19 +413,3 @@ def _build_task_finding(
         **remedy.fields,
         failed_task="" if failed is None else failed.id,
     )
-
-
-def _diagnose_pinned_node(
-    view: PlannerView, service: Service, task: Task, placements: PlacementAnalyzer
-) -> VolumeWaitReason | None:
-    """Return the reason that the scheduler rejects the node that has a pending task's volumes."""
-    volumes = find_task_pinned_volumes(view, service, task) if task.status.state is TaskState.PENDING else []
-    if not volumes or task.node_id != volumes[0].node_id:
-        return None
-    pinned, name = volumes[0], get_node_name(view, volumes[0].node_id)
-    placement = placements.of(task)
-    if placement is None or placement.nearest is None:
-        return None
-    lacks = "; ".join(placement.nearest.lacks)
-    remedy = next(map(get_remedy, placement.rejections), NO_REMEDY)
-    return VolumeWaitReason(f"node {name}, which has its volume {pinned.name}: {lacks}", remedy, pinned.name)

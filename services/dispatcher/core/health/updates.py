@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -21,6 +22,9 @@ from swarmbus.dispatcher.core.health.remedies import (
     has_deployments,
     suggest_registry_login,
 )
+from swarmbus.dispatcher.core.health.slots import INSPECTED_TASKS_MAX
+from swarmbus.dispatcher.core.health.volume_issues import diagnose_volume_node
+from swarmbus.dispatcher.core.local_volumes.problems import VolumeWaitReason
 from swarmbus.dispatcher.core.orchestrator.lease_order import describe_update_wait
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
@@ -32,7 +36,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.ids import SecretId, TaskId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT_LABEL
-from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import WARN, format_update_message
 from swarmbus.kit.model.status.issues import as_final
 from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
@@ -58,7 +62,8 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
     if status is None or status.state is UpdateState.COMPLETED:
         return
     reason = get_update_reason(status)
-    login = suggest_registry_login(service, view.tasks.get(TaskId(reason.task_id)))
+    failed = view.tasks.get(TaskId(reason.task_id))
+    login = suggest_registry_login(service, failed)
     rotate = _suggest_rotating_again(view, service) if reason.code is ReasonCode.ROTATION_FAILED else NO_REMEDY
     if status.state is UpdateState.ROLLBACK_COMPLETED:
         if reason.has_failed:
@@ -74,7 +79,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
                         swarmctl("service update", service.name),
                         login,
                         suggest(". For the failed task's output, run ", swarmctl("logs", reason.task_id))
-                        if reason.task_id in view.tasks and not login.text
+                        if failed is not None and failed.status.state is not TaskState.REJECTED and not login.text
                         else NO_REMEDY,
                     ).fields,
                     failed_task=reason.task_id,
@@ -82,18 +87,9 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
             )
         return
     if reason.waiting_for_node:
-        placement = placements.analyze_next_task(service) or PlacementResult()
-        remedies = (*map(get_remedy, placement.rejections[:1]), *_suggest_rollback(view, service))
-        yield Issue(
-            about=name,
-            state=status.state.value,
-            waits_for="a suitable node for a new task; the old tasks keep running until then",
-            since=status.started_at,
-            **join_remedies(", or ", remedies).fields,
-            refusals=placement.rejections,
-            nearest=placement.nearest,
-            is_idle=True,
-        )
+        awaited = "a suitable node for a new task; the old tasks keep running until then"
+        found = Issue(about=name, state=status.state.value, waits_for=awaited, since=status.started_at, is_idle=True)
+        yield _describe_node_wait(view, service, found, placements)
         return
     if is_waiting_for_promotion(service) or is_paused_without_evidence(status):
         yield Issue(
@@ -131,6 +127,30 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
         **(suggest(rotate, join_remedies(", or ", remedies), login) if paused else NO_REMEDY).fields,
         failed_task=reason.task_id,
     )
+
+
+def _describe_node_wait(view: PlannerView, service: Service, found: Issue, placements: PlacementAnalyzer) -> Issue:
+    """Complete the finding for an update whose next task can't be scheduled."""
+    rollback = _suggest_rollback(view, service)
+    if held := _find_volume_wait(view, service, placements):
+        remedy = join_remedies("; or ", (held.remedy, *rollback))
+        return replace(found, waits_for=held.waits_for, **remedy.fields, volume=held.volume)
+    placement = placements.analyze_next_task(service) or PlacementResult()
+    return replace(
+        found,
+        **join_remedies(", or ", (*map(get_remedy, placement.rejections[:1]), *rollback)).fields,
+        refusals=placement.rejections,
+        nearest=placement.nearest,
+    )
+
+
+def _find_volume_wait(view: PlannerView, service: Service, placements: PlacementAnalyzer) -> VolumeWaitReason | None:
+    """Return the reason that an outdated task can't be replaced on the node that has its volumes."""
+    tasks = (
+        filter(is_task_active, view.tasks_of_service(service.id).values()) if service.spec.task.container.mounts else ()
+    )
+    outdated = islice((task for task in tasks if task.spec_version != service.spec_version), INSPECTED_TASKS_MAX)
+    return next(filter(None, (diagnose_volume_node(view, service, task, placements) for task in outdated)), None)
 
 
 def _suggest_rotating_again(view: PlannerView, service: Service) -> Remedy:
@@ -181,7 +201,8 @@ def find_update_issues(context: IssueContext, service: Service) -> Iterator[Issu
             issue = report_finding("update", service, WARN, finding)
             failed = context.state.tasks.get(TaskId(finding.failed_task)) if update.state in _PAUSED else None
             cause = failed and find_condition_issue(context, (failed.node_id,), service.spec.task)
-            yield replace(issue, text=f"{about}: {format_update_message(update)}", caused_by=cause.key if cause else "")
+            message = f"its update waits for {finding.waits_for}" if finding.volume else format_update_message(update)
+            yield replace(issue, text=f"{about}: {message}", caused_by=cause.key if cause else "")
     for finding in find_canary_stall(context.view, service, context.canaries, context.now):
         yield report_finding("update", service, WARN, finding, "canary-reports")
     templates = context.state.tasks.get_service_tasks(service.id).values().list_templates()

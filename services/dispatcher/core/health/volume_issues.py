@@ -1,4 +1,4 @@
-"""Reports the problems of local volumes that no task waits for, and the errors of volume drivers."""
+"""Reports volumes on unsuitable nodes, local volume problems that no task waits for, and volume driver errors."""
 
 from __future__ import annotations
 
@@ -8,13 +8,66 @@ from swarmbus.dispatcher.core.health.context import (
     IssueContext,
     find_unavailable_node_key,
 )
+from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.local_volumes.affinity import (
+    find_last_used_node,
+    find_slot_pinned_volumes,
+    list_volumes_to_pin,
+)
+from swarmbus.dispatcher.core.local_volumes.duplicates import (
+    describe_copies,
+    format_constraint_removal,
+    list_volume_copies,
+    suggest_copy_choice,
+)
+from swarmbus.dispatcher.core.local_volumes.problems import VolumeWaitReason
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import (
     VolumeProblem,
 )
-from swarmbus.kit.model.objects import get_stack_name
+from swarmbus.kit.model.objects import LocalVolume, Service, Task, get_stack_name
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
-from swarmbus.kit.model.status.remedy import get_remedy
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, get_remedy, suggest, swarmctl
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.state.view import get_node_name
+
+
+def diagnose_volume_node(
+    view: PlannerView, service: Service, task: Task, placements: PlacementAnalyzer
+) -> VolumeWaitReason | None:
+    """Return the reason that the node with a slot's volumes rejects a pending task, or else a replacement."""
+    is_pending = task.status.state is TaskState.PENDING
+    volume = _find_required_copy(view, service, task) if task.slot else None
+    if volume is None or (is_pending and task.node_id != volume.node_id):
+        return None
+    placement = placements.of(task) if is_pending else placements.analyze_next_task(service, volume.node_id)
+    if placement is None or placement.nearest is None:
+        return None
+    name, lacks = get_node_name(view, volume.node_id), "; ".join(placement.nearest.lacks)
+    removal = format_constraint_removal(view, service.spec, volume)
+    copies = [each for each in list_volume_copies(view, get_volume_key(volume.held)) if each.moved_to is None]
+    if removal and len(copies) > 1:
+        choice = f"a choice between the copies of its volume {volume.name} on {describe_copies(view, copies)}"
+        remedy = suggest_copy_choice(view, service.spec, copies)
+        return VolumeWaitReason(f"{choice}: its constraints exclude {name}", remedy, volume.name, needs_user=True)
+    remedy = next(map(get_remedy, placement.rejections), NO_REMEDY)
+    if removal:
+        move = suggest(", move the volume with ", swarmctl("volume mv", volume.name, Placeholder("NODE")))
+        remedy = suggest("run ", removal, move if volume.kept else "", f", or make {name} satisfy the constraints")
+    return VolumeWaitReason(f"node {name}, which has its volume {volume.name}: {lacks}", remedy, volume.name)
+
+
+def _find_required_copy(view: PlannerView, service: Service, task: Task) -> LocalVolume | None:
+    """Return the copy that determines the node of a slot's next task: a pinned one, or else the one in use last."""
+    if pinned := find_slot_pinned_volumes(view, service, task.slot, service.spec):
+        return pinned[0]
+    for key in list_volumes_to_pin(view, service, task.slot, service.spec):
+        node_id = find_last_used_node(view, view.get_slot_tasks(service.id, task.slot), key)
+        if copy := next((each for each in list_volume_copies(view, key) if each.node_id == node_id), None):
+            return copy
+    return None
 
 
 def find_volume_node_key(context: IssueContext, problem: VolumeProblem) -> str:

@@ -21,6 +21,9 @@ starts after S (1). Otherwise, it restarted the stored timer after S, and any ot
 5. If this keeper proposed one, the timer is *contested*, and a renewal must store a new timer. Only one of the two
    writes succeeds. This also covers a proposal whose outcome is unknown.
 
+The lease of a removed service stays in the store until its holder exits or its timer expires, and no service with the
+same name acquires a lease until then. A write is acknowledged only if its service still exists afterward.
+
 The argument needs no Raft term and no synchronized clocks. It needs only that the leader's clock is less than
 ``CLOCK_RATE_MARGIN`` faster than the holder's. A frozen leader's timers run late, which is safe.
 """
@@ -38,6 +41,7 @@ from swarmbus.dispatcher.core.leases.stored import (
     after_forced_recovery,
     get_leased_service_id,
     read_lease,
+    read_removed_lease,
     without_holder,
 )
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
@@ -152,7 +156,7 @@ class LeaseKeeper:
                 self._find_timer(service_id, LEASES.read(view, service_id) or StoredLease())
 
     def tick(self, view: StoreView, now: float) -> dict[ServiceId, tuple[Op, ...]]:
-        """Return the claims to propose. Call this when the term starts, and every ``TICK_S`` while ``needs_ticks``."""
+        """Return the writes to propose. Call this when the term starts, and every ``TICK_S`` while ``needs_ticks``."""
         self._advance_time(now)
         claims: dict[ServiceId, tuple[Op, ...]] = {}
         for service_id in sorted(self._stored & view.services.keys()):
@@ -161,7 +165,17 @@ class LeaseKeeper:
                 claims[service_id] = _build_ops(view, service_id, self._with_new_timer(lease))
             elif lease.forced_count != (LEASES.read(view, service_id) or lease).forced_count:
                 claims[service_id] = _build_ops(view, service_id, lease)
+        for service_id, lease in self._list_removed_leases(view).items():
+            if self._find_timer(service_id, lease) is None:
+                claims[service_id] = _build_ops(view, service_id, self._with_new_timer(lease))
+            elif self._is_expired(service_id, lease):
+                claims[service_id] = _build_ops(view, service_id, without_holder(lease))
         return claims
+
+    def _list_removed_leases(self, view: StoreView) -> dict[ServiceId, StoredLease]:
+        """Return the leases of removed services that still have a holder."""
+        leases = {each: read_removed_lease(view, each) for each in sorted(self._stored) if each not in view.services}
+        return {service_id: lease for service_id, lease in leases.items() if lease.holder_id}
 
     def decide(self, view: StoreView, call: LeaseCall, now: float) -> LeaseDecision:
         """Decide a request. ``view`` must include everything that was committed before the request arrived.
@@ -192,6 +206,12 @@ class LeaseKeeper:
             case _:
                 assert_never(request.action)
 
+    def check_caller(self, view: StoreView, call: LeaseCall) -> None:
+        """Raise NotFound if a request's service was removed, which may have happened before its write."""
+        task = view.tasks.get(call.task_id)
+        if task is None or task.service_id not in view.services:
+            raise NotFound(f"task {call.task_id} or its service was removed")
+
     def _read_lease(self, view: StoreView, service: Service) -> StoredLease:
         lease = read_lease(view, service)
         if lease.forced_count == self._forced_count:
@@ -213,7 +233,8 @@ class LeaseKeeper:
     def _acquire(self, view: StoreView, caller: _Caller, lease: StoredLease) -> LeaseDecision:
         task, timer = caller.task, self._find_timer(caller.service.id, lease)
         is_available = lease.holder_id in {"", task.id} or self._is_expired(caller.service.id, lease)
-        if not is_available or not is_task_active(task):
+        is_inherited = any(each.service_name == lease.service_name for each in self._list_removed_leases(view).values())
+        if not is_available or is_inherited or not is_task_active(task):
             return self._reply(view, caller, lease, is_done=False)
         # The acquisition rewrites the record, and so does its release, which is never rejected.
         self._spend_budget(caller, LeaseAction.ACQUIRE, 2 * measure_record_bytes(lease.record))

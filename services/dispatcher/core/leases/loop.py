@@ -1,4 +1,4 @@
-"""Stores the changes of leases that no task requests, and deletes the leases of removed services.
+"""Stores the changes of leases that no task requests, and deletes the free leases of removed services.
 
 ``read_lease`` derives a holder's exit and a new scope from other objects. They are stored before that evidence is gone:
 an exited task is deleted eventually, and a rollback can bring back an earlier scope.
@@ -10,7 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from swarmbus.dispatcher.core.leases.stored import LEASES, get_leased_service_id, has_exited, read_lease
+from swarmbus.dispatcher.core.leases.stored import (
+    LEASES,
+    get_leased_service_id,
+    has_exited,
+    read_lease,
+    read_removed_lease,
+)
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
@@ -51,7 +57,8 @@ class LeaseLoop:
             if resource is None:
                 continue
             if service is None:
-                steps.append(AtomicWriteStep(key=key, removes=(resource,)))
+                if not read_removed_lease(view, ServiceId(key)).holder_id:
+                    steps.append(AtomicWriteStep(key=key, removes=(resource,)))
             elif (lease := read_lease(view, service)) != LEASES.read(view, key):
                 steps.append(AtomicWriteStep(key=key, puts=LEASES.build(view, key, lease)))
         return ReconcilePlan(steps=steps)

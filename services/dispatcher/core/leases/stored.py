@@ -1,7 +1,8 @@
 """Reads and builds the stored part of a service's lease: its holder and its record.
 
-Each service has one resource, which exists from the first acquisition or write until the service is removed. It is
-separate from the service, because a change of the service's version would make a user's concurrent update fail.
+Each service has one resource, which exists from the first acquisition or write until the service is removed and the
+lease is free. It is separate from the service, because a change of the service's version would make a user's concurrent
+update fail.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from swarmbus.kit.state.view import StoreView
 
 
 class StoredLease(Value, frozen=True, kw_only=True):
+    service_name: str = ""
+    """In lowercase. A new service with this name waits for the holder of a removed one."""
     scope: str | None = ""
     """None if the service no longer has a lease."""
     holder_id: str = ""
@@ -52,11 +55,20 @@ _LOST_WRITES_MAX: Final = 1 << 32
 def read_lease(view: StoreView, service: Service) -> StoredLease:
     """Return a service's lease as it applies now, even if a new scope or the holder's exit isn't stored in it yet."""
     scope = get_lease_scope(service.spec.task)
-    lease = LEASES.read(view, service.id) or StoredLease(scope=scope)
+    lease = replace(LEASES.read(view, service.id) or StoredLease(scope=scope), service_name=service.name.lower())
     if lease.scope != scope:
         # The version grows, so that a write that was based on the earlier record fails.
         lease = replace(lease, scope=scope, record="", record_version=lease.record_version + 1)
         lease = replace(lease, holder_slot=0, is_locked_out=bool(lease.holder_id))
+    return _without_exited_holder(view, lease)
+
+
+def read_removed_lease(view: StoreView, service_id: ServiceId) -> StoredLease:
+    """Return the lease of a removed service. Its holder can't renew it, but may still run."""
+    return _without_exited_holder(view, LEASES.read(view, service_id) or StoredLease())
+
+
+def _without_exited_holder(view: StoreView, lease: StoredLease) -> StoredLease:
     holder = view.tasks.get(TaskId(lease.holder_id))
     return without_holder(lease) if holder is not None and has_exited(holder) else lease
 

@@ -42,6 +42,7 @@ from swarmbus.kit.model.specs import Replicated, ReplicatedJob, Resources, Servi
 from swarmbus.kit.model.states import Availability, MountType, NodeState, PublishMode, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
+    UNKNOWN_NODE,
     HeldVolume,
     VolumeKey,
     build_local_volume_id,
@@ -62,8 +63,6 @@ NEW_SERVICE_S: Final = 60.0
 
 A node notices a deletion late, so the volume may have been deleted on purpose just before the service was created.
 """
-UNKNOWN_NODE: Final = NodeId("unknown")
-"""The former node that has the volumes whose location a cluster backup doesn't record."""
 _ANY_SLOT: Final = NodeId("\0")
 """A placeholder for the slot number in a volume name, used to extract the number from actual names."""
 
@@ -109,6 +108,14 @@ def spreads_replicas(spec: ServiceSpec) -> bool:
     placement, count = spec.task.placement, max_concurrent_tasks(spec)
     avoids_itself = spec.annotations.name.lower() in map(str.lower, placement.anti_affinity)
     return count > 1 and (avoids_itself or bool(placement.preferences) or 0 < placement.max_replicas < count)
+
+
+def _replicas_follow_pin(spec: ServiceSpec) -> bool:
+    """Return whether all replicas use a volume once it is pinned, instead of only the one that had it first.
+
+    If a node's limit allows several, they may share the volume already, and an added replica must not separate them.
+    """
+    return spec.task.placement.max_replicas > 1 or not spreads_replicas(spec)
 
 
 def is_tied_to_volume(view: StoreView, service: Service, slot: SlotKey, template: ServiceSpec | SpecVersion) -> bool:
@@ -219,7 +226,10 @@ def _has_served(task: Task) -> bool:
 def has_sharing_replicas(view: StoreView, key: VolumeKey) -> bool:
     """Return whether several replicas must use one copy of a volume. A copy that a user chooses is then for all slots."""
     specs = (each.spec for each in view.services.values() if can_mount_volume(each.spec.task, key))
-    return any(max_concurrent_tasks(spec) > 1 and not spreads_replicas(spec) for spec in specs)
+    replicated = (spec for spec in specs if max_concurrent_tasks(spec) > 1)
+    if view.find_pinned_volume(key) is None:
+        return not all(map(spreads_replicas, replicated))
+    return any(map(_replicas_follow_pin, replicated))
 
 
 def iter_pinned_volume_slots(
@@ -331,10 +341,7 @@ def volume_pins_slot(
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return preference
-    # Of replicas that the user has spread, only the one that had the volume first stays with it. If a node's limit
-    # allows several, they may share the volume already, and an added replica must not send them to empty copies.
-    may_share = spec.task.placement.max_replicas > 1 or not spreads_replicas(spec)
-    return mounted.is_slots_own or may_share or volume.slot in {0, slot}
+    return mounted.is_slots_own or _replicas_follow_pin(spec) or volume.slot in {0, slot}
 
 
 def find_pinned_node(view: StoreView, service: Service, slot: SlotKey) -> NodeId | None:

@@ -8,11 +8,15 @@ from datetime import UTC, datetime
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.local_volumes.affinity import find_last_used_node
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
+from swarmbus.dispatcher.core.tasks.eligible_nodes import list_unmet_constraints
+from swarmbus.dispatcher.core.tasks.lifecycle import may_have_started
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
-from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_key
 from swarmbus.kit.model.syntax.value_parsing import format_size
+from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 
@@ -35,17 +39,38 @@ def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) ->
 
     The most recently written copy can be the empty one of a failed update.
     """
-    used = _list_used_nodes(view, get_volume_key(copies[0].held)) if len(copies) > 1 else set()
+    used = list_used_nodes(view, get_volume_key(copies[0].held)) if len(copies) > 1 else set()
     chosen = next((copy for copy in copies if copy.node_id in used), copies[0])
     return swarmctl("volume pin", chosen.name, format_node_reference(view, chosen.node_id))
 
 
-def _list_used_nodes(view: StoreView, key: VolumeKey) -> set[NodeId]:
+def suggest_copy_choice(view: StoreView, spec: ServiceSpec, copies: Sequence[LocalVolume]) -> Remedy:
+    """Return the commands that make a service run on each copy, starting with those in use last."""
+    used = list_used_nodes(view, get_volume_key(copies[0].held), only_started=True)
+    choices = []
+    for copy in sorted(copies, key=lambda each: each.node_id not in used):
+        note = " (in use last)" if copy.node_id in used else ""
+        commands = filter(None, (format_volume_pin_command(view, [copy]), format_constraint_removal(view, spec, copy)))
+        start = f"to use the copy on {get_node_name(view, copy.node_id)}{note}, run "
+        choices.append(suggest(start, join_remedies(" and ", commands)))
+    return join_remedies("; ", choices)
+
+
+def format_constraint_removal(view: StoreView, spec: ServiceSpec, copy: LocalVolume) -> Remedy:
+    """Return the command that allows a user's service on a copy's node, or an empty remedy if none is needed."""
+    node = view.nodes.get(copy.node_id)
+    unmet = [] if node is None or is_system_service(spec) else list_unmet_constraints(node, spec)
+    flags = [arg for text in unmet for arg in ("--constraint-rm", text)]
+    return swarmctl("service update", *flags, spec.annotations.name) if flags else NO_REMEDY
+
+
+def list_used_nodes(view: StoreView, key: VolumeKey, *, only_started: bool = False) -> set[NodeId]:
+    """Return the nodes whose copy of a volume some slot has used last."""
     slots: dict[tuple[str, int], list[Task]] = {}
     for service in view.services.values():
         if can_mount_volume(service.spec.task, key):
             for task in view.tasks_of_service(service.id).values():
-                if task.slot:
+                if task.slot and (not only_started or may_have_started(task)):
                     slots.setdefault((service.id, task.slot), []).append(task)
     return {node_id for tasks in slots.values() if (node_id := find_last_used_node(view, tasks, key))}
 

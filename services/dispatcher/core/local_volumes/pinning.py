@@ -3,7 +3,8 @@
 Nodes report their local volumes, and this loop writes those reports to the store. When a service mounts a volume that
 needs pinning, the loop pins the volume to the only node that has a copy or runs a task that mounts it. If several nodes
 have a copy, the correct one is unknown, so the volume stays unpinned until a user chooses. Until then, a task starts only
-on the copy that is already in use. A pin lasts until the volume is removed or its node leaves the cluster.
+on the copy that is already in use. A pin lasts until the volume is removed, its node leaves the cluster, or its
+copy becomes outdated (``outdated_pins.py``).
 
 The loop's work queue has two kinds of keys: node IDs, and (engine, name) pairs that identify volumes.
 
@@ -24,7 +25,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import (
-    UNKNOWN_NODE,
     describe_copy_choice,
     describe_restore_wait,
     describe_stale_copy,
@@ -45,6 +45,8 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     spreads_replicas,
 )
 from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import find_service_to_await
+from swarmbus.dispatcher.core.local_volumes.duplicates import list_used_nodes
+from swarmbus.dispatcher.core.local_volumes.outdated_pins import is_pin_outdated
 from swarmbus.dispatcher.core.local_volumes.placement import UNPINNED, VolumePlacement, get_move_task_placement
 from swarmbus.dispatcher.core.local_volumes.repinned_tasks import replace_repinned_task
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import describe_host_wait, list_awaited_hosts
@@ -67,6 +69,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
+    UNKNOWN_NODE,
     VOLUMES_MAX,
     HeldVolume,
     VolumeKey,
@@ -486,6 +489,9 @@ class VolumePinningLoop:
         elif self._was_never_created(view, pinned) and not any(task.node_id == pinned.node_id for task in users):
             yield AtomicWriteStep(key=key, removes=(pinned,))
             return
+        elif is_pin_outdated(view, pinned, users):
+            yield AtomicWriteStep(key=key, puts=(replace(pinned, kept=False, is_chosen=False, slot=0),))
+            return
         for task in users:
             if puts := replace_repinned_task(view, task, pinned, self._new_id, now):
                 yield AtomicWriteStep(key=key, puts=puts)
@@ -514,8 +520,11 @@ class VolumePinningLoop:
         if not nodes and find_stale_volume_copy(view, key, self._nodes.get(key, ())):
             return None
         is_explicitly_pinned = any(get_volume_pin_setting(service.spec, mounted) for _, service, mounted in bound)
-        if not is_explicitly_pinned or not nodes:
-            nodes |= {each: None for each in self._nodes.get(key, ()) if not find_stale_volume_copy(view, key, (each,))}
+        copies = {each for each in self._nodes.get(key, ()) if not find_stale_volume_copy(view, key, (each,))}
+        if is_explicitly_pinned and len(nodes) == 1 and copies - nodes.keys():
+            # An explicit pin selects the copy in use, but a task that is restarting still uses its own.
+            copies &= {each for each in list_used_nodes(view, key) if not is_node_lost(view, each)}
+        nodes |= dict.fromkeys(copies)
         if len(nodes) != 1:
             return None
         node_id = next(iter(nodes))

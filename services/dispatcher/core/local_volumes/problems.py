@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.local_volumes.affinity import (
-    UNKNOWN_NODE,
     describe_copy_choice,
     describe_restore_wait,
     describe_stale_copy,
@@ -36,12 +35,15 @@ from swarmbus.dispatcher.core.local_volumes.duplicates import (
     format_volume_pin_command,
     list_volume_copies,
     stale_copy_remedy,
+    suggest_copy_choice,
 )
 from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import is_late_copy, iter_tasks_on_other_copies
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import (
     describe_host_wait,
     has_host_rejoined,
+    have_other_hosts_rejoined,
+    list_absent_hosts,
     list_awaited_hosts,
 )
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
@@ -56,8 +58,16 @@ from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.status.remedy import (
+    NO_REMEDY,
+    Placeholder,
+    Remedy,
+    get_remedy,
+    join_remedies,
+    suggest,
+    swarmctl,
+)
+from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.view import StoreView, get_node_name
@@ -209,7 +219,7 @@ def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
                     volume=mounted.key.name,
                     node=get_node_name(view, copies[0].node_id),
                     what=describe_duplicates(view, service.name, copies),
-                    **suggest("run ", format_volume_pin_command(view, copies), " to choose the copy to use").fields,
+                    **suggest_copy_choice(view, service.spec, copies).fields,
                 )
 
 
@@ -253,8 +263,8 @@ def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) ->
                 describe_stale_copy(view, old), stale_copy_remedy(view, old), old.name, needs_user=True
             )
         if len(copies := list_volume_copies(view, key)) > 1:
-            pin = format_volume_pin_command(view, copies)
-            remedy = suggest(f"choose one of the copies on {describe_copies(view, copies)}, such as with ", pin)
+            choice = suggest_copy_choice(view, service.spec, copies)
+            remedy = suggest(f"choose one of the copies on {describe_copies(view, copies)}: ", choice)
             return VolumeWaitReason(describe_copy_choice(key), remedy, key.name, needs_user=True)
     return None
 
@@ -372,22 +382,28 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
 
 
 def _suggest_lost_volume_fix(
-    view: StoreView, pinned: LocalVolume, subject: str, recover: Remedy | str, discard: Remedy
+    view: StoreView, pinned: LocalVolume, subject: str, recover: str, discard: Remedy
 ) -> Remedy:
-    """Return the options for a lost volume: another copy, ``recover``, a backup, or the command ``discard``."""
-    key = get_volume_key(pinned.held)
+    """Return the options for a lost volume: another copy, ``recover`` if set, a backup, or the command ``discard``."""
+    key, check = get_volume_key(pinned.held), NO_REMEDY
+    options: list[Remedy | str] = [recover] if recover else []
     others = [each for each in list_volume_copies(view, key) if not each.kept and not is_on_former_node(view, each)]
     if copies := [each for each in others if each.moved_to is None]:
         nodes, pin = describe_copies(view, copies), format_volume_pin_command(view, copies)
-        recover = suggest(f"check the data on {nodes}, and run ", pin, " if that copy is current. Otherwise, ", recover)
+        check = suggest(f"check the data on {nodes}, and run ", pin, " if that copy is current. Otherwise, ")
     elif newer := [each for each in others if each.held.written_at > pinned.held.written_at]:
         # A cluster backup records a copy as old even if the data moved back later.
         pin = swarmctl("volume pin --force", pinned.name, format_node_reference(view, newer[0].node_id))
-        recover = suggest(
-            recover, ", or run ", pin, " if you have verified that the old copy there is current and complete"
-        )
+        options.append(suggest("run ", pin, " if you have verified that the old copy there is current and complete"))
+    options += _list_replacement_options(view, pinned, subject, discard)
+    return suggest(check, join_remedies(", or ", options))
+
+
+def _list_replacement_options(view: StoreView, pinned: LocalVolume, subject: str, discard: Remedy) -> list[Remedy]:
+    """Return the ways to continue without any existing copy of a lost volume."""
+    key = get_volume_key(pinned.held)
     if owner := find_volume_owner(view, key):
-        return suggest(recover, ", or ", owner.remedy)
+        return [owner.remedy]
     restore = suggest("run ", swarmctl("volume restore", pinned.name), f" to resume {subject} from the backup")
     recovery = get_volume_protection().find_recovery(view, key)
     has_choice = is_on_former_node(view, pinned) and any(each.id != pinned.id for each in list_volume_copies(view, key))
@@ -395,14 +411,14 @@ def _suggest_lost_volume_fix(
     abandon = suggest("run ", discard, f" to {effect}")
     # A restore never replaces a volume that may still be available.
     if recovery is None or not (pinned.missing or is_on_former_node(view, pinned)):
-        return suggest(recover, ", or ", abandon)
+        return [abandon]
     if is_on_former_node(view, pinned) and not has_choice:
         if recovery.is_unreachable:
             job = swarmctl("why", recovery.job_name)
-            return suggest(recover, ", or make its backups reachable (see ", job, "). If they are lost too, ", abandon)
+            return [suggest("make its backups reachable (see ", job, "). If they are lost too, ", abandon)]
         if recovery.has_data:  # An empty volume would block the restore, and become the newest backup.
-            return suggest(recover, ", or ", restore)
-    return suggest(recover, ", or ", restore, ", or ", abandon)
+            return [restore]
+    return [restore, abandon]
 
 
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> Remedy:
@@ -416,8 +432,11 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
             discard = swarmctl("volume rm --force --node", format_node_reference(view, volume.node_id), volume.name)
             same_host = 'for the only manager, see "lost its Raft store" in docs/troubleshooting/disaster-recovery.md'
             join = f"join {host} to this cluster with its state directory ({same_host})"
-            if volume.node_id != UNKNOWN_NODE and has_host_rejoined(view, volume.node_id):
-                join = "join the other hosts of the backup, which may have a newer copy"
+            if volume.node_id == UNKNOWN_NODE and have_other_hosts_rejoined(view, UNKNOWN_NODE):
+                join = "join any host that is newer than the cluster backup"
+            elif volume.node_id != UNKNOWN_NODE and has_host_rejoined(view, volume.node_id):
+                names = format_name_list(each.name or each.id for each in list_absent_hosts(view))
+                join = names and f"join {names}, which may have a newer copy"
             return _suggest_lost_volume_fix(view, volume, service or "its tasks", join, discard)
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)
     # After one volume of a lost node is restored, the others can't be moved from that node.

@@ -26,6 +26,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     mark_copies_stale,
     volume_pins_slot,
 )
+from swarmbus.dispatcher.core.local_volumes.outdated_pins import iter_unpinned_writers
 from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_abandoned_volume
 from swarmbus.dispatcher.core.planning.control_loop import is_node_up
@@ -130,7 +131,8 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
             "newer data"
         )
     uses = [use for use in _iter_volume_mounts(view) if use.mounted.key == key]
-    is_chosen = volume.is_chosen or _must_record_choice(view, volume, old)
+    has_other_writer = any(iter_unpinned_writers(view, volume, (use.task for use in uses)))
+    is_chosen = volume.is_chosen or has_other_writer or _must_record_choice(view, volume, old)
     slot = 0 if has_sharing_replicas(view, key) else _find_owning_slot(old, node, uses)
     pinned = replace(volume, kept=True, is_chosen=is_chosen, slot=slot, moved_to=None)
     ops: list[Op] = []

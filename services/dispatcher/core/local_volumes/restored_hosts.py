@@ -41,16 +41,18 @@ def find_hosts_record(view: StoreView) -> Resource | None:
     return _RECORDS.find(view, _KEY)
 
 
+def read_absent_ids(objects: Iterable[Object]) -> set[NodeId]:
+    """Return the absent hosts of the record, if it is among these objects."""
+    records = (each for each in objects if isinstance(each, Resource) and _RECORDS.get_key(each))
+    return {node for each in records for node in msgspec.json.decode(each.spec.payload, type=RestoredHosts).absent}
+
+
 def record_absent_hosts(
     view: StoreView, former: set[NodeId], restored: Iterable[Object]
 ) -> tuple[Extension | Resource, ...]:
     """Return the writes that add former nodes to the record. ``restored`` can have that of an earlier restore."""
     old = _RECORDS.read(view, _KEY) or RestoredHosts()
-    absent = former | set(old.absent)
-    for obj in restored:
-        if isinstance(obj, Resource) and _RECORDS.get_key(obj):
-            absent.update(msgspec.json.decode(obj.spec.payload, type=RestoredHosts).absent)
-    new = replace(old, absent=tuple(sorted(absent)))
+    new = replace(old, absent=tuple(sorted(former | set(old.absent) | read_absent_ids(restored))))
     return () if new == old else _RECORDS.build(view, _KEY, new)
 
 
@@ -79,12 +81,21 @@ def has_host_rejoined(view: StoreView, former_id: NodeId) -> bool:
     return record is not None and former_id not in record.absent
 
 
+def list_absent_hosts(view: StoreView) -> list[Node]:
+    """Return the former nodes whose hosts can still rejoin."""
+    record = _RECORDS.read(view, _KEY) or RestoredHosts()
+    return [view.nodes[each] for each in record.absent if each in view.nodes]
+
+
 def list_awaited_hosts(view: StoreView, key: VolumeKey) -> list[Node]:
-    """Return the former nodes that a volume without a pin waits for. It may have been created there after the backup."""
+    """Return the former nodes that a volume without a pin waits for. It may have been created there after the backup.
+
+    A service's age proves nothing, because users deploy the services that the backup lacks again after the restore.
+    """
     record = _RECORDS.read(view, _KEY)
     if record is None or key in record.abandoned or _has_generated_name(view, key):
         return []
-    return [view.nodes[each] for each in record.absent if each in view.nodes]
+    return list_absent_hosts(view)
 
 
 def _has_generated_name(view: StoreView, key: VolumeKey) -> bool:

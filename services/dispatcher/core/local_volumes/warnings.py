@@ -23,20 +23,20 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
 from swarmbus.dispatcher.core.local_volumes.duplicates import (
     describe_duplicates,
     describe_size_and_age,
-    format_volume_pin_command,
     list_volume_copies,
     stale_copy_remedy,
+    suggest_copy_choice,
 )
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.local_volumes.writers import list_sharing_warnings
+from swarmbus.dispatcher.core.tasks.eligible_nodes import list_unmet_constraints
 from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_job
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
-from swarmbus.kit.model.objects import LocalVolume, Node, Service
+from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
-from swarmbus.kit.model.workloads.constraints import parse_constraint, satisfies_constraint
 from swarmbus.kit.model.workloads.writers import identify_data, locate_database, map_written_data
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -117,7 +117,7 @@ def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service 
         if old is not None:
             yield f"{name} waits for {describe_stale_copy(view, old)}: {stale_copy_remedy(view, old)}"
         elif len(copies) > 1:
-            yield f"{describe_duplicates(view, name, copies)}: run {format_volume_pin_command(view, copies)} to use that copy"
+            yield f"{describe_duplicates(view, name, copies)}: {suggest_copy_choice(view, spec, copies)}"
         elif get_volume_pin_setting(spec, mounted) is None:
             auto_pinned.append(_describe_volume(view, mounted, next(iter(copies), None)))
     if auto_pinned:
@@ -145,19 +145,12 @@ def _unmet_constraint_notices(view: StoreView, spec: ServiceSpec, service_id: st
             node = None if volume is None else view.nodes.get(volume.node_id)
             if volume is None or node is None or not volume_pins_slot(view, spec, mounted, volume, slot):
                 continue
-            unmet = [text for text in spec.task.placement.constraints if not _node_meets_constraint(node, text)]
+            unmet = list_unmet_constraints(node, spec)
             if unmet:
                 yield (
                     f"{name}.{slot} will wait: its volume {volume.name} is on {node.name or node.id}, which does not satisfy"
                     f" {', '.join(unmet)}"
                 )
-
-
-def _node_meets_constraint(node: Node, text: str) -> bool:
-    try:
-        return satisfies_constraint(node, parse_constraint(text))
-    except ValueError:
-        return True  # Don't warn about an invalid constraint, because validation rejects it anyway.
 
 
 # -- warnings about likely configuration errors

@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.local_volumes.affinity import (
-    UNKNOWN_NODE,
     build_unknown_node,
     find_tasks_using_volume,
     is_pinning_enabled,
@@ -46,7 +45,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
 from swarmbus.kit.model.specs import NodeSpec, ServiceSpec
 from swarmbus.kit.model.states import Availability, TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, VolumeKey, build_local_volume_id, get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraint
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -160,7 +159,7 @@ class RejoinLoop:
             yield AtomicWriteStep(key=ALL, puts=puts, removes=(record,))
 
     def _locate_unknown_volumes(self, view: PlannerView) -> Iterator[AtomicWriteStep]:
-        """Pin a volume of unknown location to its only candidate, if that copy was in use at the time of the backup.
+        """Pin a volume of unknown location to its only candidate, if that copy is known to have been in use.
 
         That requires the whole backup to be restored, and all of its hosts to have rejoined. Otherwise, the
         volume may have moved to one of them after the backup.
@@ -179,14 +178,20 @@ class RejoinLoop:
                 yield AtomicWriteStep(key=ALL, removes=(record,))
             elif stale := [each for each in self._list_joined_copies(view, key) if each not in candidates]:
                 yield AtomicWriteStep(key=ALL, puts=tuple(replace(each, moved_to=UNKNOWN_NODE) for each in stale))
-            elif (
-                is_last
-                and len(candidates) == 1
-                and candidates[0].held.made_at <= unknown.backed_up_at < candidates[0].held.written_at
-            ):
+            elif is_last and len(candidates) == 1 and self._was_in_use(view, candidates[0], unknown.backed_up_at):
                 yield AtomicWriteStep(
                     key=ALL, puts=(replace(candidates[0], kept=True, slot=record.slot),), removes=(record,)
                 )
+
+    def _was_in_use(self, view: PlannerView, copy: LocalVolume, backed_up_at: float) -> bool:
+        """Return whether the earlier cluster wrote to a copy after the backup, or replaced another copy with it."""
+        if copy.held.made_at <= backed_up_at:
+            return backed_up_at < copy.held.written_at
+        reports, key = self._pinning.reports, get_volume_key(copy.held)
+        if copy.node_id not in reports or not reports[copy.node_id].former_ids:
+            return False
+        predates_join = copy.held.made_at < view.nodes[copy.node_id].meta.created_at
+        return predates_join and any(key in each.superseded for each in reports.values())
 
     def _list_joined_copies(self, view: PlannerView, key: VolumeKey) -> list[LocalVolume]:
         """Return the copies on nodes of this cluster, except old ones and those of replicas that aren't pinned."""

@@ -3,7 +3,7 @@
 Whether a slot is done, in progress, or failed is derived from its tasks (see ``update_progress.py``). A slot is in
 progress until its new task has been RUNNING for the update delay, and it counts toward ``parallelism`` until then.
 
-If too many new tasks fail early, the update is paused or rolled back. The update is complete when every slot is done
+If too many new tasks fail, the update is paused or rolled back. The update is complete when every slot is done
 and the monitor period has passed. The restart loop replaces tasks that fail in the meantime. A secret's
 rotation first gives them time to recover (see ``rotation_crashes.py``).
 
@@ -280,7 +280,7 @@ class RollingUpdateLoop:
         due = (slot for slot, again_at in progress.retry_times.items() if again_at <= now)
         for slot in dict.fromkeys((*due, *crashes.retries)):
             is_taken = any(map(is_task_active, view.get_slot_tasks(service.id, slot)))
-            desired = STAGED if is_taken and not _starts_first_in_slot(view, service, slot) else None
+            desired = STAGED if is_taken and not starts_first_in_slot(view, service, slot) else None
             fresh = new_task(view, service, slot, self._new_id(), now, desired=desired)
             start_steps.append(AtomicWriteStep(key=service.id, puts=(fresh,)))
         active = progress.in_progress - progress.retried + len(progress.delay_deadlines)
@@ -297,7 +297,7 @@ class RollingUpdateLoop:
             live = [task for task in old if may_still_be_running(view, task)]
             is_taken = _is_slot_in_use(view, service, slot, old)
             stopped: list[Task] = []
-            if is_taken and _starts_first_in_slot(view, service, slot):
+            if is_taken and starts_first_in_slot(view, service, slot):
                 desired = None
             elif not trial.can_replace(_get_pinned_node_or_slot(view, service, slot), live):
                 is_waiting = True
@@ -334,7 +334,7 @@ def _is_slot_in_use(view: PlannerView, service: Service, slot: SlotKey, old: Seq
     return any(was_used or task.attempt or may_still_be_running(view, task) for task in old if not is_staged(task))
 
 
-def _starts_first_in_slot(view: PlannerView, service: Service, slot: SlotKey) -> bool:
+def starts_first_in_slot(view: PlannerView, service: Service, slot: SlotKey) -> bool:
     """Return whether a slot's new task starts next to the old one. Runs of a periodic service never overlap."""
     return (
         starts_first(service.spec, get_active_update_config(service))

@@ -13,10 +13,7 @@ from typing import cast
 
 from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CRASHES_MAX, tolerates_crashes
-from swarmbus.dispatcher.core.orchestrator.update_progress import (
-    failed_within_monitor_period,
-    get_active_update_config,
-)
+from swarmbus.dispatcher.core.orchestrator.update_progress import counts_as_failure
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -182,10 +179,9 @@ def _tasks_needed_by_other_loops(service: Service, tasks: Sequence[Task]) -> set
     elif get_permitted_completion(service.spec) is not Completion.NEVER:
         needed.update(task.id for task in _list_signs_of_completion(service, tasks))
     if is_update_in_progress(service):
-        config = get_active_update_config(service)
         current = (task for task in tasks if task.spec_version == service.spec_version)
         count = CRASHES_MAX if tolerates_crashes(service) else 1
-        needed.update([task.id for task in current if failed_within_monitor_period(task, config)][-count:])
+        needed.update([task.id for task in current if counts_as_failure(service, task)][-count:])
     attempts = service.spec.task.restart.max_attempts
     if attempts > 0:
         needed.update([task.id for task in tasks if exited_on_its_own(task)][-attempts:])

@@ -277,14 +277,16 @@ class Progress:
         update_tasks = [
             task
             for task in tasks
-            if task.spec_version == service.spec_version and (task.meta.created_at or now) >= started
-            if task.desired_state < TaskState.REMOVE
+            if task.spec_version == service.spec_version and task.desired_state < TaskState.REMOVE
+            # A task can be older than the update's start if the update was resumed.
+            if (task.meta.created_at or now) >= started
+            or (counts_as_failure(service, task) and get_task_finish_time(task) > started)
         ]
         live = [task for task in tasks if is_task_active(task)]
         old = [task for task in live if not spec_match.matches(task)]
-        config, tried = get_active_update_config(service), self._without_full_nodes(update_tasks, tasks, now)
+        tried = self._without_full_nodes(update_tasks, tasks, now)
         has_failed = any(task.status.state.terminal for task in tried)
-        failed = [task for task in tried if failed_within_monitor_period(task, config)]
+        failed = [task for task in tried if counts_as_failure(service, task)]
         earlier = [task for task in tasks if task.spec_version != service.spec_version] if failed else []
         if failed and not was_running_continuously(self._service.spec, earlier):
             failed = [task for task in failed if not runs_to_completion(service.spec, (task,))]
@@ -476,12 +478,20 @@ def _can_replace_global_task(view: PlannerView, slot: SlotKey, spec_match: TaskS
     )
 
 
-def failed_within_monitor_period(task: Task, config: UpdateConfig) -> bool:
+def counts_as_failure(service: Service, task: Task) -> bool:
+    """Return whether the end of a new task counts against the update in progress.
+
+    A crash counts however long the task ran. The monitor period limits only clean exits, and crashes during a rollback,
+    because pausing that would leave the rejected version running.
+    """
     ended_badly = task.status.state > TaskState.RUNNING and task.status.state not in {
         TaskState.SHUTDOWN,
         TaskState.ORPHANED,
     }
-    return ended_badly and task.status.ran_s <= config.monitor_s and not was_stopped_by_node(task)
+    is_updating = service.update_status is not None and service.update_status.state is UpdateState.UPDATING
+    is_crash = is_updating and task.status.state is TaskState.FAILED
+    is_early = task.status.ran_s <= get_active_update_config(service).monitor_s
+    return ended_badly and (is_crash or is_early) and not was_stopped_by_node(task)
 
 
 class TaskSpecMatcher:

@@ -36,6 +36,7 @@ from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denia
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
 from swarmbus.dispatcher.core.permissions.unchanged_variables import keeps_only_admin_values
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
+from swarmbus.dispatcher.core.permissions.volume_owners import list_foreign_volumes
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
@@ -328,6 +329,12 @@ class PermissionCheck:
         if get_volume_key(volume.held) in self._protection.host_volumes:
             yield f"volume {name} is a host volume"
         yield from self._judge_leftovers(lambda key: key.name == name)
+        yield from self._judge_owners(lambda key: key.name == name)
+
+    def _judge_owners(self, is_reached: Callable[[VolumeKey], bool]) -> Iterator[str]:
+        if self._scope is not None:
+            for name in list_foreign_volumes(self._state, self._scope.user.stacks, is_reached):
+                yield f"volume {name} may belong to another stack, until an admin deploys a service of yours that mounts it"
 
     def _judge_leftovers(self, is_reached: Callable[[VolumeKey], bool]) -> Iterator[str]:
         for key in filter(is_reached, list_unexposed_leftovers(self._state)):
@@ -373,6 +380,10 @@ class PermissionCheck:
         if claims.volumes:
             mounted = MountedVolumes([claims])
             yield from self._judge_leftovers(lambda key: mounted.may_include(key.name))
+        if added := tuple(each for each in claims.volumes if each not in granted.volumes):
+            task = replace(claims.spec.task, container=replace(claims.spec.task.container, mounts=added))
+            reached = MountedVolumes([Claims(replace(claims.spec, task=task))])
+            yield from self._judge_owners(lambda key: reached.may_include(key.name))
         for name, hosts in claims.certificate_orders.items():
             if granted.certificate_orders.get(name) != hosts and (reason := protection.get_reason("secret", name)):
                 yield f"secret {name} {reason}"
@@ -456,6 +467,7 @@ class PermissionCheck:
         expiry, known = parse_expiry_record(new), None if old is None else parse_expiry_record(old)
         if expiry is not None and (known is None or expiry.volumes != known.volumes or expiry.at < known.at):
             yield from self._judge_leftovers(expiry.includes_volume)
+            yield from self._judge_owners(expiry.includes_volume)
         apps = {get_stack_name(each) for each in (old, new) if each and parse_record_revision(each.spec.annotations)}
         for service in self._protection.services:
             reason = f"service {service.name} {self._protection.get_reason('service', service.name)}"

@@ -10,10 +10,10 @@ or a protected service mounts it. A record for each volume lets that outlast the
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from hashlib import sha256
 
 from swarmbus.dispatcher.core.permissions.operator_volumes import EXPOSED_PREFIX, OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes, select_covering_scopes
+from swarmbus.dispatcher.core.permissions.volume_owners import hash_volume_name, plan_owner_records
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.kit.messages.deployments import ExposedVolume
 from swarmbus.kit.model.objects import LocalVolume, Service
@@ -77,7 +77,7 @@ class VolumeExposure:
 
 
 class ExposedVolumeLoop:
-    """Maintains the records of the exposed volumes. The work queue has one key."""
+    """Maintains the records of the exposed volumes and their owners. The work queue has one key."""
 
     name = "exposed volumes"
     tables = frozenset({Table.SERVICE, Table.LOCAL_VOLUME, Table.RESOURCE})
@@ -97,9 +97,10 @@ class ExposedVolumeLoop:
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
         found, steps = VolumeExposure(view), []
         for name in sorted(found.recorded ^ (found.exposed & found.existing)):
-            key = EXPOSED_PREFIX + sha256(name.encode()).hexdigest()[:32]  # The names of resources ignore case.
+            key = EXPOSED_PREFIX + hash_volume_name(name)
             if old := OPERATOR_VOLUMES.find(view, key):
                 steps.append(AtomicWriteStep(key=EXPOSED_PREFIX, removes=(old,)))
             else:
                 steps.append(AtomicWriteStep(key=EXPOSED_PREFIX, puts=OPERATOR_VOLUMES.build(view, key, (name,))))
+        steps += plan_owner_records(view, EXPOSED_PREFIX, found.exposed & found.existing)
         return ReconcilePlan(steps=steps)

@@ -115,6 +115,8 @@ class ConnectionDraining:
         self._gateways: dict[NodeId, _GatewayDrainState] = {}
         self._silent_streams: dict[NodeId, int] = {}
         """The number of open streams of each node that is down."""
+        self.confirmed_epochs: dict[NodeId, int] = {}
+        """The newest table that each gateway has acknowledged. It includes those that tasks no longer wait for."""
         self._held: dict[TaskId, _DeferredShutdown] = {}
         self.delivered_at = float("-inf")
         """When a large cluster's gateways will have been sent the last table. Their time to acknowledge starts then."""
@@ -133,6 +135,7 @@ class ConnectionDraining:
             self._discovery_deadline = now + max(LEADER_DISCOVERY_S, len(nodes) / RECONNECTS_PER_S)
         for node in nodes:
             self._gateways[node] = _GatewayDrainState(expires_at=self._discovery_deadline, is_expected=True)
+            self.confirmed_epochs.setdefault(node, NO_EPOCH)
 
     def get_expected_until(self, node: NodeId) -> float:
         """Return until when this leader waits for a gateway's first connection, or 0 if it doesn't."""
@@ -151,6 +154,7 @@ class ConnectionDraining:
         gateway.streams += 1
         gateway.epoch = NO_EPOCH
         gateway.expires_at = None
+        self.confirmed_epochs.setdefault(node, NO_EPOCH)
 
     def on_gateway_disconnected(self, node: NodeId, now: float) -> None:
         """Record that a gateway's stream closed."""
@@ -178,6 +182,7 @@ class ConnectionDraining:
         if gateway is not None:
             if not gateway.is_expected:  # Otherwise, it has no table from this leader yet.
                 gateway.epoch, gateway.is_restarting = max(gateway.epoch, ack.epoch), False
+                self.confirmed_epochs[node] = gateway.epoch
             gateway.connections = {task: count for task, count in ack.connections.items() if count}
             gateway.problems = ack.problems[:PROBLEMS_MAX]
 

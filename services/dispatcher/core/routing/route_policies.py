@@ -5,19 +5,21 @@ Invariant: if an object is missing or invalid, its data is empty, and gateways t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
 from msgspec.structs import replace
 
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_coverage import cover_port, list_written_ports
 from swarmbus.kit.model.networking.port_policies import (
     PAYLOAD_BYTES_MAX,
     find_login_port,
+    get_basic_auth_secret_names,
     is_restricted,
     list_access_controls,
     parse_forward_auth,
@@ -103,6 +105,17 @@ def may_change_access(old: Service | None, new: Service) -> bool:
         return False
     ports = (*new.spec.endpoint.ports, *(() if new.endpoint is None else new.endpoint.ports))
     return any(is_restricted(effective_port(port, labels).ingress) for port in ports)
+
+
+def is_password_secret(view: StoreView, secret: Secret) -> bool:
+    return any(secret.name.lower() in get_basic_auth_secret_names(each.spec) for each in view.services.values())
+
+
+def build_old_password_error(secret: Secret, nodes: Iterable[str] = ()) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"secret {secret.name} was rotated, but its old passwords may work on {', '.join(nodes) or 'some nodes'} "
+        "until each gateway has the change: check the nodes with `swarmctl node ls`"
+    )
 
 
 def with_policy_data(view: StoreView, route: Route) -> Route:

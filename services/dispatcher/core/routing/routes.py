@@ -23,6 +23,7 @@ from itertools import chain
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.allocator.app_ports import LOOPBACK
 from swarmbus.dispatcher.core.base.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import RESERVATIONS, read_reserved_ports
@@ -381,8 +382,8 @@ class RouteTableBuilder:
             options, versions = {get_task_options(ingress): 0} if specs else {}, {}
             for version, spec in specs.items():
                 own = find_version_port(spec, service, port)
-                resolved = without_request_headers(self._resolve_ingress_config(own.ingress), forged)
-                index = options.setdefault(get_task_options(resolved), len(options))
+                resolved = get_task_options(self._resolve_ingress_config(own.ingress))
+                index = options.setdefault(without_request_headers(resolved, forged), len(options))
                 versions[version] = own.target_port, index
             if (single := singles.get(ingress.slot)) is None:
                 backends = list(build_backends(port, indexed, canary_tasks, versions))
@@ -464,14 +465,15 @@ class RouteTableBuilder:
             if port.ingress.task_socket and not _supports_task_socket(node):
                 continue
             is_tunneled = is_reached_by_tunnel(node)
-            needs_gateway = is_port_restricted or is_tunneled or _is_on_own_network(task, reported)
+            is_on_loopback = reported.address in LOOPBACK
+            needs_gateway = is_port_restricted or is_tunneled or is_on_loopback or _is_on_own_network(task, reported)
             is_private = self._ingress_config.encrypted or needs_gateway
             forwarded_port = get_forwarded_port(view, task, port) if is_private and target == port.target_port else 0
             yield Backend(
                 task_id=task.id,
                 slot=task.slot,
                 node_id=node.id,
-                addr=reported.address if is_routable_address(reported.address) else node.status.addr,
+                addr=reported.address if is_on_loopback or is_routable_address(reported.address) else node.status.addr,
                 port=reported.port,
                 draining=task.desired_state > TaskState.COMPLETE or task.id in canary_tasks.withdrawn,
                 is_private=is_private,

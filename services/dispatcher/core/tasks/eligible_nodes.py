@@ -9,9 +9,15 @@ from swarmbus.dispatcher.core.planning.control_loop import (
 )
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service
-from swarmbus.kit.model.specs import Global, GlobalJob
+from swarmbus.kit.model.specs import Global, GlobalJob, ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.workloads.constraints import Constraint, parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.workloads.constraints import (
+    Constraint,
+    parse_constraint,
+    parse_constraints,
+    satisfies_all_constraints,
+    satisfies_constraint,
+)
 
 _READY, _ACTIVE = NodeState.READY, Availability.ACTIVE
 """These enum members are cached because an enum lookup costs more than all other per-node checks combined."""
@@ -24,6 +30,18 @@ def is_node_schedulable(node: Node) -> bool:
 def is_node_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
     """Return whether a node gets a task of a global service with these constraints."""
     return is_node_schedulable(node) and satisfies_all_constraints(node, constraints)
+
+
+def list_unmet_constraints(node: Node, spec: ServiceSpec) -> list[str]:
+    """Return the constraints that exclude a node, as the spec spells them."""
+    return [text for text in spec.task.placement.constraints if not _node_meets_constraint(node, text)]
+
+
+def _node_meets_constraint(node: Node, text: str) -> bool:
+    try:
+        return satisfies_constraint(node, parse_constraint(text))
+    except ValueError:
+        return True  # Validation reports an invalid constraint.
 
 
 def is_slot_eligible(view: PlannerView, service: Service, slot: SlotKey) -> bool:

@@ -6,6 +6,7 @@ Invariant: ``desired_state`` only moves forward, and only through ``with_desired
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -35,6 +36,8 @@ NewId = Callable[[], TaskId]
 
 FUTURE_TOLERANCE_S = 60.0
 """A timestamp that is further in the future than this is assumed to come from a wrong clock."""
+RECOVERED_S = 60.0
+"""A task that ran for this long ended a series of failures, unless that keeps happening in a slow crash loop."""
 CREATED = "created"
 PENDING = "pending task scheduling"
 CANARY_ENDED_REASON = "canary ended"
@@ -288,6 +291,13 @@ def lacked_directory(task: Task) -> bool:
 def _lost_directory(task: Task) -> bool:
     """Return whether a task never ran, because the data of a bind mount has disappeared from its node."""
     return bool(task.status.error) and get_status_reason(task.status).code is ReasonCode.DIRECTORY_LOST
+
+
+def without_directory_attempts(task: Task, siblings: Sequence[Task]) -> Task:
+    """Return a task without the attempts that waited for a bind mount's data, if it has run normally since."""
+    before = next((earlier for earlier, later in pairwise(siblings) if later.id == task.id), None)
+    has_waited = before is not None and (lacked_directory(before) or _lost_directory(before))
+    return replace(task, attempt=0) if has_waited and task.status.ran_s >= RECOVERED_S else task
 
 
 def was_stopped_by_node(task: Task) -> bool:

@@ -5,7 +5,7 @@ Invariant: a task gets at most one replacement, which is created in the same tra
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -18,8 +18,10 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     is_node_up,
 )
 from swarmbus.dispatcher.core.tasks.lifecycle import (
+    RECOVERED_S,
     STAGED,
     NewId,
+    exited_on_its_own,
     get_job_iteration,
     get_restart_policy,
     has_run,
@@ -27,6 +29,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     is_job,
     is_staged,
     is_task_active,
+    is_task_running,
     may_restart,
     new_task,
     next_restart_attempt,
@@ -34,14 +37,19 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     stop_task,
     was_stopped_by_node,
     with_desired_state,
+    without_directory_attempts,
 )
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task, is_update_held, with_stable_spec
 from swarmbus.kit.model.workloads.completion import Completion, get_completion
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_work, is_task_up_to_date
+from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
 from swarmbus.kit.model.workloads.writers import map_written_data
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
@@ -77,7 +85,7 @@ def plan_task_replacement(
         # Create no replacement. The loops for global services and jobs create a new task when the node returns.
         return AtomicWriteStep(key=task.id, puts=(ended,))
     lost = lost or was_stopped_by_node(task)
-    policy = get_restart_policy(view, task)
+    policy, task = get_restart_policy(view, task), without_directory_attempts(task, siblings)
     delay_s = 0.0 if lost else restart_delay(policy, task)
     stops = any(
         may_still_be_running(view, each) and (each.id == task.id or not is_task_active(each)) for each in siblings
@@ -182,26 +190,59 @@ def build_task_for_empty_slot(view: PlannerView, service: Service, slot: SlotKey
     )
     # A node that returns gets the version of a global service that it had, until the update reaches it.
     ran = [task for task in view.get_slot_tasks(service.id, slot) if has_run(task)] if is_global(service.spec) else []
-    model = ran[-1] if ran else _find_task_kept_by_pause(view, service)
-    target = _service_for_replacement(view, service, model) if model else with_stable_spec(service)
+    target = (
+        _service_for_replacement(view, service, ran[-1]) if ran else _service_for_new_slot(view, service, slot, now)
+    )
     return new_task(view, target, slot, new_id(), now, desired=TaskState.READY if still else None)
 
 
-def _find_task_kept_by_pause(view: PlannerView, service: Service) -> Task | None:
-    """Return a running task of the version before a paused update, which shows that this version still works.
+def _service_for_new_slot(view: PlannerView, service: Service, slot: SlotKey, now: float) -> Service:
+    """Return the service with the spec that an added slot must use.
 
-    A slot's own data may be in the format of the new version, so a service with such data has no such task.
+    During a pause, that is the previous version if it still runs, or if the new one fails.
     """
-    if get_canary_status(service) or not (is_update_held(service) and can_abort_update(service)):
-        return None
-    if is_job(service.spec) or any("{{" in mount.source for mount in service.spec.task.container.mounts):
-        return None
-    before = service.previous_spec
-    if before is None:
-        return None
-    versions = {number for number, each in view.get_spec_versions(service.id).items() if is_same_code(each, before)}
-    old = (task for task in view.tasks_of_service(service.id).values() if task.spec_version in versions)
-    return next((task for task in old if is_task_active(task) and task.status.state is TaskState.RUNNING), None)
+    before, is_paused = service.previous_spec, is_update_held(service) and can_abort_update(service)
+    if before is None or not is_paused or get_canary_status(service) or is_job(service.spec):
+        return with_stable_spec(service)
+    old = next(filter(is_task_running, _iter_tasks_with_code(view, service, before)), None)
+    is_other_image = before.task.container.image != service.spec.task.container.image
+    if is_other_image and _may_have_converted_data(view, service, slot, is_old_running=old is not None):
+        return service
+    if old is not None:
+        return _service_for_replacement(view, service, old)
+    if view.spec(service.id, service.previous_spec_version) and _is_new_version_failing(view, service, now):
+        return replace(service, spec=before, spec_version=service.previous_spec_version)
+    return service
+
+
+def _iter_tasks_with_code(view: PlannerView, service: Service, spec: ServiceSpec) -> Iterator[Task]:
+    versions = {number for number, each in view.get_spec_versions(service.id).items() if is_same_code(each, spec)}
+    return (task for task in view.tasks_of_service(service.id).values() if task.spec_version in versions)
+
+
+def _is_new_version_failing(view: PlannerView, service: Service, now: float) -> bool:
+    """Return whether a paused update's version has failed, and hasn't recovered. The pause outlasts a recovery."""
+    if is_paused_by_check(service):
+        return True
+    has_failed = False
+    for task in _iter_tasks_with_code(view, service, service.spec):
+        ran_s = now - task.status.applied_at if is_task_running(task) else task.status.ran_s
+        if ran_s >= RECOVERED_S:
+            return False
+        has_failed |= exited_on_its_own(task) and task.status.state is not TaskState.COMPLETE
+    return has_failed
+
+
+def _may_have_converted_data(view: PlannerView, service: Service, slot: SlotKey, *, is_old_running: bool) -> bool:
+    """Return whether a slot may get data in the new version's format. A running old task vouches for shared data."""
+    created = {get_volume_key(each.held) for each in view.local_volumes.values() if each.held.made_at}
+    unused = [
+        each.mount
+        for each in list_slot_volume_mounts(service.spec, service.id, slot)
+        if each.is_slots_own and not view.find_pinned_volume(each.key) and each.key not in created
+    ]
+    written = (each for each in service.spec.task.container.mounts if each.source and not each.read_only)
+    return any(each not in unused and ("{{" in each.source or not is_old_running) for each in written)
 
 
 def plan_task_eviction(

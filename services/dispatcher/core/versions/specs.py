@@ -54,8 +54,8 @@ def needs_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def needs_task_update(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Return whether existing tasks may need replacing. A change to labels alone never replaces tasks."""
-    return (old.task, endpoint_of_tasks(old.endpoint)) != (new.task, endpoint_of_tasks(new.endpoint))
+    """Return whether existing tasks may need replacing. The only label that matters is a host-mode port's address."""
+    return (old.task, endpoint_of_tasks(old)) != (new.task, endpoint_of_tasks(new))
 
 
 def _without_gateway_labels(annotations: Annotations) -> Annotations:

@@ -53,11 +53,12 @@ def create_build_request(
         prefix = f"{format_cd_command(member)} && "
         lines, command = [prefix + each for each in lines], command and prefix + command
         include = tuple(f"{member}/{each}" for each in include)
-    files = source_files.list_application_files(folder, include)
+    files = source_files.list_application_files(folder, include, build.secret_files)
     return BuildRequest(
         directory=folder,
         files=files,
-        build_only_files=source_files.list_build_only_files(folder, include),
+        build_only_files=source_files.list_build_only_files(folder, include, build.secret_files),
+        secret_files=build.secret_files,
         command=command,
         packages=packages,
         env=env,

@@ -7,6 +7,7 @@ uploaded, because a file counts as sensitive only if its purpose is to store a k
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -45,11 +46,12 @@ _PASSWORDS: Final = (
         re.compile(rb'"auths?"\s*:\s*[{"][^}]*"auth"\s*:\s*"[^"]'),
     ),
     (re.compile(r"kubeconfig.*|config"), re.compile(rb"(?m)^\s*(client-key-data|token):\s*\S")),
-    # CI systems leave their token in Git's configuration.
+    # CI systems leave their token in Git's configuration. In a URL, it can take the place of the user's name.
     (
         re.compile("config"),
         re.compile(
-            rb"(?im)^\s*(extraheader\s*=\s*authorization:|(push)?url\s*=\s*https?://([^\s/:]+:|gh\w+_)[^\s/]+@)"
+            rb'(?im)^\s*(extraheader\s*=\s*"?authorization:'
+            rb'|(\[url\s+|(push)?url\s*=\s*)"?https?://([^\s/:]*:|gh\w+_|github_pat_|glpat-|[^\s/:]{31})[^\s/]+@)'
         ),
     ),
 )
@@ -59,14 +61,34 @@ A reference to an environment variable doesn't count as a secret.
 """
 
 
-def is_secret_file(path: Path, *, is_named: bool, is_tracked: bool) -> bool:
+class DeclaredFiles:
+    """The secret and env files of a stack. They are recognized under any path, including that of a link."""
+
+    def __init__(self, paths: Iterable[Path]) -> None:
+        self._identities = set(filter(None, map(_identify_file, paths)))
+
+    def __contains__(self, path: Path) -> bool:
+        return bool(self._identities) and _identify_file(path) in self._identities
+
+
+def _identify_file(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
+
+
+def is_secret_file(path: Path, declared: DeclaredFiles, *, is_named: bool, is_tracked: bool) -> bool:
     """Return whether a file must stay out of a build's result.
 
-    A file with settings or registry credentials is allowed only if the user has named the file itself. For other keys,
-    it is enough that Git tracks the file.
+    A declared file, or one with settings or registry credentials, is allowed only if the user has named the file
+    itself. For other keys, it is enough that Git tracks the file.
     """
     if is_named:
         return False
+    if path in declared:
+        return True
     name = path.name
     if name == ".env" or (name.startswith(".env.") and EXAMPLES.search(name) is None) or is_settings_file(name):
         return True

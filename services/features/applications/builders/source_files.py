@@ -14,13 +14,13 @@ import re
 import shutil
 import stat
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES, is_secret_file
+from swarmbus.features.applications.builders.sensitive_files import REGISTRY_FILES, DeclaredFiles, is_secret_file
 from swarmbus.features.applications.builders.source_git import query_git
 from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.node_workspaces import read_workspace_members
@@ -45,13 +45,16 @@ _SQLITE: Final = b"SQLite format 3\0"
 _LFS: Final = b"version https://git-lfs.github.com/spec/"
 
 
-def list_application_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def list_application_files(
+    directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
+) -> list[str]:
     """Return the sorted paths of an application's files. Raises InvalidArgument listing the files that can't be
     uploaded.
 
     ``include`` lists files and directories to upload even though git ignores them, such as build output.
+    ``secret_files`` are the files that the stack declares as secret or env files.
     """
-    found = _select_files(directory, include)[0]
+    found = _select_files(directory, include, secret_files)[0]
     if not found and set(os.listdir(directory)) - {".git"} == {"Procfile"}:
         found = ["Procfile"]  # An image needs a file, even if its commands use only programs on the nodes.
     check_files(directory, found)
@@ -79,22 +82,29 @@ def copy_files(directory: Path, names: Iterable[str], target: Path) -> None:
             (target / name).chmod(0o755 if (directory / name).stat().st_mode & stat.S_IXUSR else 0o644)
 
 
-def list_source_files(directory: Path) -> list[str]:
+def list_source_files(directory: Path, secret_files: Collection[Path]) -> list[str]:
     """Return the paths of the files that would be uploaded from a directory, without checking the limits."""
-    return [name for name in _select_files(directory, ())[0] if _find_file_problem(directory, name) is None]
+    names = _select_files(directory, (), secret_files)[0]
+    return [name for name in names if _find_file_problem(directory, name) is None]
 
 
-def list_excluded_secret_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def list_excluded_secret_files(
+    directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
+) -> list[str]:
     """Return the paths of the files that are excluded because they contain keys or passwords."""
-    return _select_files(directory, include)[1]
+    return _select_files(directory, include, secret_files)[1]
 
 
-def list_build_only_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def list_build_only_files(
+    directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
+) -> list[str]:
     """Return the paths of the files that a build reads, but that aren't uploaded because they can contain secrets.
 
-    These are the excluded files that git tracks, and the registry settings of package managers.
+    These are the excluded files that git tracks, except ``secret_files``, and the registry settings of package managers.
     """
-    wanted, secret = _select_files(directory, include)
+    wanted, secret = _select_files(directory, include, secret_files)
+    declared = DeclaredFiles(secret_files)
+    secret = [name for name in secret if directory / name not in declared]
     tracked = dict(_list_git_files(directory)) if secret and _is_git_checkout(directory) else {}
     packages = {"", *(os.path.dirname(name) for name in wanted if os.path.basename(name) == PACKAGE_JSON)}
     settings = (os.path.join(path, name) for path in packages for name in REGISTRY_FILES)
@@ -114,9 +124,12 @@ def format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:REPORTED_MAX]) + more
 
 
-def find_sqlite_databases(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def find_sqlite_databases(
+    directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
+) -> list[str]:
     """Return the paths of the application's files that are SQLite databases."""
-    return [name for name in _select_files(directory, include)[0] if _file_starts_with(directory / name, _SQLITE)]
+    names = _select_files(directory, include, secret_files)[0]
+    return [name for name in names if _file_starts_with(directory / name, _SQLITE)]
 
 
 def is_lfs_pointer(path: Path) -> bool:
@@ -130,7 +143,9 @@ def _file_starts_with(path: Path, text: bytes) -> bool:
         return file.read(len(text)) == text
 
 
-def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], list[str]]:
+def _select_files(
+    directory: Path, include: Sequence[str], secret_files: Collection[Path]
+) -> tuple[list[str], list[str]]:
     """Return the files to upload and the files that are excluded because they contain secrets.
 
     A file with a private key is uploaded only if git tracks it or ``include`` covers it.
@@ -148,6 +163,7 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
     for each in include:
         names |= dict.fromkeys(_list_included_files(directory, each), True)
     named = set(map(os.path.normpath, include))
+    declared = DeclaredFiles(secret_files)
     roots = {""}
     with suppress(InvalidArgument):  # The Node.js toolchain reports an invalid package.json, if it is used.
         roots.update(read_workspace_members(directory))
@@ -158,7 +174,7 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
         deployment = _DEPLOYMENT_FILES.fullmatch(last) if parent in roots else None
         if deployment is None or (deployment["variant"] and name in named):
             is_secret = last == ".env" or is_secret_file(
-                directory / name, is_named=name in named, is_tracked=is_explicit
+                directory / name, declared, is_named=name in named, is_tracked=is_explicit
             )
             (secret if is_secret else wanted).append(name)
     return sorted(wanted, key=os.fsencode), sorted(secret, key=os.fsencode)

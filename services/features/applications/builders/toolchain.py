@@ -68,6 +68,8 @@ class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
     directory: Path
     files: Sequence[str]
     """The sorted relative paths of the files to upload. Ignored and secret files aren't among them."""
+    secret_files: frozenset[Path] = frozenset()
+    """The stack's secret and env files, which can also be in a local dependency outside the directory."""
     build_only_files: Sequence[str] = ()
     """The relative paths of other files that build commands can read, such as a tracked ``.env.production``."""
     command: str = ""

@@ -60,7 +60,7 @@ def _hash_dockerfile_inputs(options: DockerfileOptions) -> str:
     if options.pull or options.no_cache:
         return ""
     try:
-        paths = scan_context(options.context, options.path).files
+        paths = scan_context(options.context, options.path, options.secret_files).files
         names = [each for each in paths if (options.context / each).is_symlink() or (options.context / each).is_file()]
         files, dockerfile = hash_files(options.context, names), options.path.read_bytes().hex()
     except (OSError, InvalidArgument):  # The build reports the error.

@@ -25,7 +25,7 @@ from swarmbus.features.databases.core.dump_script import (
 )
 from swarmbus.features.databases.core.import_selection import Obstacle, format_names
 from swarmbus.features.databases.core.import_source import SourceCatalog, SourceRole
-from swarmbus.features.databases.core.logins import PUBLIC_GROUP, is_role_name
+from swarmbus.features.databases.core.logins import PUBLIC_DDL_GROUP, PUBLIC_GROUP, is_role_name
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, SUPERUSER
 
 _UNKNOWN_OWNER: Final = "owner"
@@ -34,21 +34,22 @@ _INTERNAL_PREFIX: Final = "swarmbus_"
 _NAME_BYTES_MAX: Final = 63
 _PROVIDER_ROLE: Final = re.compile(r"supabase_.*|rds_.*|rdsadmin|heroku_admin")
 _TABLE_GRANT: Final = re.compile(rb"GRANT (.*?) ON TABLE ")
+_PUBLIC_GRANTEE: Final = re.compile(rf" TO ({PUBLIC_GROUP}|{PUBLIC_DDL_GROUP});\Z".encode())
 _READ: Final = re.compile(rb"\b(ALL|SELECT)\b")
 _WRITE: Final = re.compile(rb"\b(ALL|INSERT|UPDATE|DELETE)\b")
 
 
 def restore_public_grant(statement: Statement) -> Statement:
     """Return an export's statement with PUBLIC instead of the group that has replaced it."""
-    suffix = f" TO {PUBLIC_GROUP};".encode()
-    if statement.kind is Kind.PRIVILEGE and statement.text.endswith(suffix):
-        return statement._replace(text=statement.text.removesuffix(suffix) + b" TO PUBLIC;")
+    if statement.kind is Kind.PRIVILEGE:
+        return statement._replace(text=_PUBLIC_GRANTEE.sub(b" TO PUBLIC;", statement.text))
     return statement
 
 
 def is_internal_grant(statement: Statement) -> bool:
     """Return whether an export's statement is about a role that each server sets up itself."""
-    return statement.kind is Kind.PRIVILEGE and any(x.startswith(_INTERNAL_PREFIX) for x in find_roles(statement.text))
+    roles = find_roles(statement.text) if statement.kind in {Kind.PRIVILEGE, Kind.IGNORED} else ()
+    return any(each.startswith(_INTERNAL_PREFIX) for each in roles)
 
 
 class RolePlan:

@@ -28,7 +28,9 @@ READ_GROUP: Final = "swarmbus_read"
 """Unlike ``pg_read_all_data``, this group can't read the hashes of passwords."""
 WRITE_GROUP: Final = "swarmbus_write"
 PUBLIC_GROUP: Final = "swarmbus_public"
-"""Has every role but the readers, and replaces PUBLIC in the grants on functions that could write for a reader."""
+"""Has every role but the readers, and replaces PUBLIC in the grants that would let a reader write."""
+PUBLIC_DDL_GROUP: Final = "swarmbus_public_ddl"
+"""Also omits the writers, and replaces PUBLIC in the grants of more than they may have, such as CREATE and TRUNCATE."""
 PASSWORD_LENGTHS: Final = {APP_ROLE: 48, SECOND_LOGIN: 51}
 """Stored services contain the second length."""
 ROLES_MAX: Final = 20

@@ -5,14 +5,17 @@ Invariant: no step deletes anything that the database's name still needs, so the
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import chain, count
 
 from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
+from swarmbus.dispatcher.core.local_volumes.duplicates import format_volume_pin_command, list_volume_copies
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database, Operation, Unfinished
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.volume_availability import list_rejoined_copies
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.state.view import StoreView
 
@@ -30,8 +33,13 @@ def suggest_replacement(view: StoreView, database: Database) -> Remedy:
     promote = swarmctl("db promote", new, "--replace", name)
     if exists:
         return suggest("run ", promote, f" if {new} has the data that you want; otherwise, remove {new} first")
+    restore = suggest(swarmctl("db restore", name, "--as", new), ", and then ", promote)
+    if pin := _format_rejoined_pin(view, (database.instance.archive_volume,)):
+        return suggest("run ", pin, " to use the archive on that node, then ", restore)
     if _may_have_backup(view, database):
-        return suggest("run ", swarmctl("db restore", name, "--as", new), ", and then ", promote)
+        return suggest("run ", restore)
+    if pin := _format_rejoined_pin(view, definitions.list_member_volumes(database.instance)):
+        return suggest("run ", pin, " to continue with the only data that the cluster has")
     return suggest(
         "run ",
         format_empty_replacement(database, new),
@@ -43,6 +51,14 @@ def format_empty_replacement(database: Database, new: str) -> Remedy:
     stack = ("--stack", database.stack) if database.stack else ()
     create = swarmctl("db create", new, "--engine", f"{database.engine}:{database.instance.major_version}", *stack)
     return suggest(create, ", and then ", swarmctl("db promote", new, "--replace", database.name))
+
+
+def _format_rejoined_pin(view: StoreView, volumes: Iterable[str]) -> Remedy | None:
+    """Return the command that pins the first of these volumes that a rejoined host has."""
+    for name in volumes:
+        if copies := list_rejoined_copies(list_volume_copies(view, VolumeKey(engine="", name=name)), view.nodes):
+            return format_volume_pin_command(view, copies)
+    return None
 
 
 def _choose_replacement(view: StoreView, database: Database) -> tuple[str, bool]:

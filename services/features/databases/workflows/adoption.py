@@ -11,6 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.object_lookup import format_name_list
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import read_absent_ids
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.inheritance import describe_differences
 from swarmbus.features.databases.records import Database, Instance
@@ -25,7 +27,10 @@ from swarmbus.kit.errors import (
     NotFound,
     PermissionDenied,
 )
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.status.volume_availability import get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
@@ -129,5 +134,30 @@ async def _claim_volumes(context: Context, new: Database) -> None:
     for volume in definitions.list_instance_volumes(new.instance):
         if users := [each.name for each in services if volume in definitions.list_mounted_volumes(each.spec)]:
             raise FailedPrecondition(f"cannot adopt volume {volume}: it is used by {', '.join(users)}")
+    await _check_copy_is_current(context, new.instance.data_volume)
+    for volume in definitions.list_instance_volumes(new.instance):
         if not await lifecycle.pin_existing_copy(context, volume) and volume == new.instance.data_volume:
             raise NotFound(f"no node has a volume {volume!r}: run `swarmctl volume ls` to list volumes")
+
+
+async def _check_copy_is_current(context: Context, volume: str) -> None:
+    """Reject a data volume that may be outdated, unless it is pinned. The leader does the same for other services."""
+    copies = [each.volume for each in await list_volume_copies(context, VolumeKey(engine="", name=volume))]
+    if any(each.kept for each in copies):
+        return
+    nodes = {each.id: each for each in await context.list_nodes()}
+    records = await context.client.resources.list(Filters(kinds=(RESTORED_HOSTS_KIND,)))
+    if hosts := sorted(nodes[each].name or each for each in read_absent_ids(records) if each in nodes):
+        reason = "its archive or newer data may be on a host that has not rejoined"
+        remedy = f"join {format_name_list(hosts)} to this cluster, or run `swarmctl node rm ID` for each lost host"
+    elif copies and all(each.moved_to is not None for each in copies):
+        reason = "its data was moved, and the cluster has only an old copy"
+        remedy = "join the host that has the current data"
+    else:
+        return
+    error = FailedPrecondition(f"cannot adopt volume {volume}: {reason}")
+    error.add_note(remedy)
+    for copy in copies:
+        node = get_volume_node_name(copy, nodes)
+        error.add_note(f"to adopt the copy on {node} anyway, first run `swarmctl volume pin {volume} {node}`")
+    raise error

@@ -63,7 +63,11 @@ from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
-from swarmbus.kit.model.status.volume_availability import describe_unavailability
+from swarmbus.kit.model.status.volume_availability import (
+    describe_unavailability,
+    get_volume_node_name,
+    list_rejoined_copies,
+)
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
@@ -134,10 +138,16 @@ async def find_volume_node(context: Context, volume: str) -> NodeId | None:
 
 async def describe_volume_outage(context: Context, volume: str) -> str:
     """Return the reason that no task can use a volume now, or an empty string."""
-    copy = await find_pinned_copy(context, VolumeKey(engine="", name=volume))
+    copies = [each.volume for each in await list_volume_copies(context, VolumeKey(engine="", name=volume))]
+    copy = next((each for each in copies if each.kept), None)
     if copy is None:
         return f"no node has the volume {volume}"
     nodes = {each.id: each for each in await context.list_nodes()}
+    if rejoined := list_rejoined_copies(copies, nodes):
+        pins = (f"`swarmctl volume pin {volume} {get_volume_node_name(each, nodes)}`" for each in rejoined)
+        return (
+            f"the volume {volume} needs a pin in the restored cluster (run {' or '.join(pins)} if that copy is current)"
+        )
     reason = describe_unavailability(copy, nodes)
     node = nodes[copy.node_id].name if copy.node_id in nodes else copy.node_id
     return reason and f"the volume {volume} is unavailable on {node} ({reason})"

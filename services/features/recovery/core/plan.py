@@ -25,7 +25,7 @@ from swarmbus.dispatcher.core.control.adapted_services import (
     mark_recovered,
 )
 from swarmbus.dispatcher.core.control.backup import split_into_batches
-from swarmbus.dispatcher.core.local_volumes.affinity import UNKNOWN_NODE, build_unknown_node
+from swarmbus.dispatcher.core.local_volumes.affinity import build_unknown_node
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.tasks.lifecycle import is_job
@@ -80,6 +80,7 @@ from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import (
+    UNKNOWN_NODE,
     HeldVolume,
     VolumeKey,
     build_local_volume_id,

@@ -102,7 +102,7 @@ class CommandDeployment(Deployment):
     async def report_settings(self, stack: str) -> None:
         """Print the warnings about a server's settings, which only the next command to run may follow."""
         note = self.context.output.print_to_stderr
-        if not self.options.wait and self.number:
+        if not self.options.wait and self.number and not self.status.errors:
             for part in load_parts(ReleaseChecksPart):
                 await part.warn_if_unchecked(self.context, stack)
         for line in format_reports(self.status):

@@ -26,6 +26,8 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
     rotate_secret_or_config,
 )
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
+from swarmbus.dispatcher.core.orchestrator.rolling_update import starts_first_in_slot
+from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.simulated_swarm import SimulatedSwarm
 from swarmbus.dispatcher.core.tasks.lifecycle import is_job
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
@@ -56,7 +58,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.states import TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.operations.local_volumes import list_local_volumes
@@ -414,7 +416,15 @@ class DryRun:
                 sorted(Counter(self._get_task_node_name(task) for task in after.values() if task.node_id).items())
             ),
             waiting=tuple(f"{number} × {message}" for message, number in sorted(waiting.items())),
+            stops_first=self._must_stop_first(service_id, (after[each] for each in new)),
         )
+
+    def _must_stop_first(self, service_id: ServiceId, tasks: Iterable[Task]) -> bool:
+        view = self._swarm.planning.pending
+        service = view.services.get(service_id)
+        if service is None or service.spec.update.order is not UpdateOrder.START_FIRST:
+            return False
+        return not all(starts_first_in_slot(view, service, get_slot_key(task)) for task in tasks)
 
     def _get_task_node_name(self, task: Task) -> str:
         assert task.node_id is not None, "the task is assigned to a node"

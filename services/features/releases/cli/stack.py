@@ -198,7 +198,8 @@ def add_source_deploy_flags(parser: CommandParser) -> None:
 
 
 def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> None:
-    add_boolean_flag(parser, "-d", "--detach", help="exit early; the cluster finishes and verifies the release")
+    when = "after any release command, such as a migration" if is_app else "early"
+    add_boolean_flag(parser, "-d", "--detach", help=f"exit {when}; the cluster finishes and verifies the release")
     add_boolean_flag(parser, "-q", "--quiet", help="wait without showing progress")
     parser.add_argument(
         "--timeout",

@@ -8,20 +8,20 @@ from http import HTTPStatus
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.canary.observation import CheckOutcome, CheckResult
-from swarmbus.features.releases.core.control import list_records
+from swarmbus.features.releases.core.remedies import list_stack_releases
 from swarmbus.features.releases.core.rollout import limits
-from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.features.releases.records import ReleasePlan, decode_releases
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.view import StoreView
 
 
-def find_check_plan(state: StoreState, service: Service) -> ReleasePlan:
+def find_check_plan(view: StoreView, service: Service) -> ReleasePlan:
     """Return the plan whose checks apply to a service: that of its last deployment, or else one with the defaults."""
-    stack = get_stack_name(service)
-    for record in reversed(list_records(state, stack) if stack else ()):
+    for record in reversed(decode_releases(list_stack_releases(view, get_stack_name(service)))):
         if not record.release.is_partial and service.name in (plan := record.unpack_plan()).specs:
             return plan
     return ReleasePlan(stack="")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
@@ -254,6 +255,11 @@ class DockerContainer(Struct, frozen=True, kw_only=True):
             has_mounts=bool(mounts),
             anonymous_volume_paths=frozenset(each["Destination"] for each in anonymous),
         )
+
+
+def parse_image_volumes(body: Json) -> frozenset[str]:
+    """Return the paths of the volumes that an image declares."""
+    return frozenset(map(posixpath.normpath, (body.get("Config") or {}).get("Volumes") or ()))
 
 
 class ManagerHost(Struct, frozen=True):

@@ -16,7 +16,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned
 from swarmbus.dispatcher.core.tasks.lifecycle import is_global
+from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.data_locations import list_written, restrict_to_hosts
 from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerConfig,
@@ -25,15 +27,18 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerSecret,
     DockerService,
     DockerSwarmState,
+    DockerTask,
     list_placed_slots,
 )
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec, Ids
 from swarmbus.features.swarm_migration.core.steps import Action, ImportStep, Kind, Obstacle
-from swarmbus.features.swarm_migration.core.volume_checks import check_templates, check_volumes
+from swarmbus.features.swarm_migration.core.volume_checks import check_volumes, suggest_host_constraint
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
+from swarmbus.kit.model.storage.local_volumes import SLOT, find_local_volume_mounts
 from swarmbus.kit.model.workloads.constraints import selects_nodes
 from swarmbus.kit.state.view import StoreView
 from swarmbus.spec.differences import find_differences
@@ -143,24 +148,51 @@ def _plan_service_import(
     except SwarmError as error:
         return step.block(Obstacle(str(error)))
     tasks, stopped = docker.list_tasks(service.id), docker.stopped_slots.get(service.id)
-    checks = dict.fromkeys(
-        (*check_templates(spec, tasks, docker.hosts, stopped), *check_volumes(view, spec, tasks, docker.hosts, stopped))
-    )
+    slots = list_placed_slots(tasks) if stopped is None else stopped
+    if obstacle := _find_template_obstacle(spec, [slot for slot, _ in slots]):
+        return step.block(obstacle)
+    checks = dict.fromkeys(check_volumes(view, spec, tasks, docker.hosts, stopped))
     for check in checks:
         if check.rejects:
             return step.block(Obstacle(check.text))
     warnings = (*(each.text for each in checks), *find_differences([spec], ()))
     step = replace(step, service=service.spec, warnings=warnings, waits_for_docker=any(each.blocks for each in checks))
-    if stopped is not None or not any(each.path for each in list_written(spec)):
+    if stopped is not None:
         return step  # A stack's migration places its services itself.
+    return _keep_with_unpinned_data(step, _drop_pinned_mounts(view, spec), tasks, docker, view)
+
+
+def _find_template_obstacle(spec: ServiceSpec, slots: Collection[int]) -> Obstacle | None:
+    """Check that a service's templates select the same data here."""
+    obstacle = templates.find_differing_template(spec) or templates.find_slot_gap(spec, slots)
+    return obstacle or (templates.find_changed_identity(spec, slots) if list_written(spec) else None)
+
+
+def _drop_pinned_mounts(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
+    pinned = [each.mount for each in list_slot_volume_mounts(spec, "", 1) if not is_volume_unpinned(view, spec, each)]
+    mounts = tuple(each for each in spec.task.container.mounts if each not in pinned)
+    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=mounts)))
+
+
+def _keep_with_unpinned_data(
+    step: ImportStep, spec: ServiceSpec, tasks: Collection[DockerTask], docker: DockerSwarmState, view: StoreView
+) -> ImportStep:
+    """Constrain a service to the hosts of its data. ``spec`` has only the mounts to which no pin leads its tasks."""
+    written, fields = list_written(spec), templates.list_host_fields(spec)
+    if not (fields or any(each.path for each in written) or any(find_local_volume_mounts(spec.task))):
+        return step
     hosts = {docker.hosts.get(node, node) for _, node in list_placed_slots(tasks)}
     joined = {node.description.hostname for node in view.nodes.values()}
     if hosts - joined and not is_global(spec):
         return step.block(Obstacle(f"its data is on host {min(hosts - joined)}, which has not joined this cluster"))
-    if not (hosts or is_global(spec) or selects_nodes(spec.task.placement.constraints)) and len(joined) > 1:
-        command = f"docker service update --constraint-add node.hostname==HOST {service.name}"
-        return step.block(Obstacle(f"Docker Swarm has no task that shows which host has its data; run `{command}`"))
-    step = replace(step, waits_for_docker=any(task.is_active for task in tasks))
+    if len(hosts) > 1 and SLOT in fields:
+        return step.block(templates.SCATTERED_SLOTS)
+    is_placed = hosts or is_global(spec) or selects_nodes(spec.task.placement.constraints)
+    if not is_placed and len(joined | {*docker.hosts.values()}) > 1:
+        why = f"Docker Swarm has no task that shows which host has its data; {suggest_host_constraint(spec)}"
+        return step.block(Obstacle(why))
+    if written and any(task.is_active for task in tasks):
+        step = replace(step, waits_for_docker=True)
     return restrict_to_hosts(step, hosts, joined)
 
 

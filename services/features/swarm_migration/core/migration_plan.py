@@ -101,10 +101,6 @@ def _plan_start(
         step = step.warn(f"{writer.why}, or the stack cannot return to Docker Swarm")
     if unusable := find_unusable_host(docker, hosts):
         step = step.warn(f"it cannot return to Docker Swarm if its verification fails: {unusable.why}")
-    if list_written(spec) and (field := templates.find_identity_field(spec, old.record.slots)):
-        step = step.warn(
-            f"{{{{{field}}}}} gets another value; if the application finds its data by it, use a fixed value"
-        )
     return step
 
 
@@ -144,9 +140,7 @@ def _find_placement_obstacle(
             "Docker Swarm could not return each replica to its volume's host; import this service by name first"
         )
     if len(hosts) > 1 and SLOT in templates.list_host_fields(spec):
-        return Obstacle(
-            "each replica has its own data, and could start on another replica's host; use one service per replica"
-        )
+        return templates.SCATTERED_SLOTS
     if down := {each.node_id for each in list_live_tasks(docker, old)} & docker.down_node_ids:
         return Obstacle(
             f"it may still run on a node that is down; start that node, or run `docker node rm {min(down)}`"
@@ -187,26 +181,33 @@ def _add_labels(node: Node, labels: Mapping[str, str]) -> Node:
 
 
 def check_anonymous_volumes(
-    step: ImportStep, old: OldService | None, containers: Iterable[DockerContainer], *, discards: bool
+    step: ImportStep,
+    old: OldService | None,
+    containers: Iterable[DockerContainer],
+    image_volumes: Mapping[str, Collection[str]],
+    *,
+    discards: bool,
 ) -> ImportStep:
-    """Block a service whose stop would delete data. Only its ``containers`` show the volumes that its image declares."""
+    """Block a service whose stop would delete data, or may delete it.
+
+    ``containers`` and ``image_volumes``, which has the paths that each image declares, cover only the manager's host.
+    """
     if step.action is not Action.MIGRATE or old is None or old.is_standby or not old.record.slots:
         return step
-    own = [each for each in containers if each.service_id == old.id]
-    paths = {path for each in own for path in each.anonymous_volume_paths}
+    own, image = [each for each in containers if each.service_id == old.id], old.spec.template.image
+    paths = {path for each in own for path in each.anonymous_volume_paths} if own else {*image_volumes.get(image, ())}
     declared = old.convert().task.container.mounts
     paths -= {each.target for each in declared}  # Exited containers of an earlier spec still have their volumes.
     paths |= {each.target for each in declared if each.type is MountType.VOLUME and not each.source}
     if paths:
         text = f"Docker Swarm deletes the anonymous volumes at {', '.join(sorted(paths))} when it stops the service"
-        if discards:
-            return step.warn(text)
-        return step.block(Obstacle(f"{text}; copy the data to a named volume, or add {DISCARD_FLAG}"))
-    if not own:
-        return step.warn(
-            "it has no container on this host, so check that its image keeps no data in an anonymous volume"
-        )
-    return step
+        remedy = "copy the data to a named volume"
+    elif not own and image not in image_volumes:
+        text = "its image is not on this host, and may declare anonymous volumes, which Docker Swarm would delete"
+        remedy = f"run `docker pull {image}` here"
+    else:
+        return step
+    return step.warn(text) if discards else step.block(Obstacle(f"{text}; {remedy}, or add {DISCARD_FLAG}"))
 
 
 def list_abandoned_containers(

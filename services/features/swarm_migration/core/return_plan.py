@@ -27,6 +27,7 @@ from swarmbus.features.swarm_migration.core.volume_checks import describe_missin
 from swarmbus.features.swarm_migration.core.writers import DUPLICATE, find_successor, find_swarmbus_writer
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.port_protections import DROP_FLAG, list_removed_protections
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
@@ -155,6 +156,18 @@ def check_volumes_exist(
                 )
                 return step.block(Obstacle(why))
     return step
+
+
+def check_protections(step: ImportStep, cluster: Cluster) -> ImportStep:
+    """Block a return that would publish a port without its protections. Docker Swarm ignores them in labels too."""
+    if step.action is not Action.RESTORE or (new := cluster.services.get(step.name)) is None:
+        return step
+    removed = list_removed_protections(new.spec, step.get_service().with_labels({}).convert())
+    if not removed:
+        return step
+    lost = ", ".join(sorted({each.describe() for each in removed}))
+    remedy = f"to accept that, first deploy the stack here without those options, and add {DROP_FLAG}"
+    return step.block(Obstacle(f"Docker Swarm would publish it without {lost}; {remedy}"))
 
 
 def find_replaced_image(step: ImportStep, cluster: Cluster) -> str | None:

@@ -10,7 +10,6 @@ import re
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from swarmbus.features.swarm_migration.core.docker_objects import PlacedSlot
 from swarmbus.features.swarm_migration.core.steps import Obstacle
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -20,6 +19,9 @@ from swarmbus.kit.model.storage.local_volumes import SLOT, find_local_volume_mou
 HOSTNAME: Final = ".Node.Hostname"
 _SAME_FIELDS: Final = frozenset({".Service.Name", HOSTNAME, f'index .Service.Labels "{STACK_LABEL}"'})
 _ACTION: Final = re.compile(r"\{\{-?(.*?)-?\}\}", re.DOTALL)
+SCATTERED_SLOTS: Final = Obstacle(
+    "each replica has its own data, and could start on another replica's host; use one service per replica"
+)
 
 
 def list_templates(*mounts: Mount) -> set[str]:
@@ -35,12 +37,19 @@ def _parse_fields(texts: Iterable[str]) -> set[str]:
     return {" ".join(action.split()) for text in texts for action in _ACTION.findall(text)}
 
 
-def find_identity_field(spec: ServiceSpec, slots: Collection[PlacedSlot]) -> str | None:
-    """Return a field that survives restarts but not a migration, and by which an application may select its data."""
+def find_changed_identity(spec: ServiceSpec, slots: Collection[int]) -> Obstacle | None:
+    """Find a field that survives restarts but not an import, and by which an application may select its data."""
     container = spec.task.container
-    texts = (container.hostname, *container.env, *(each.target for each in container.mounts))
-    has_same_slots = {slot for slot, _ in slots} == {*range(1, len(slots) + 1)}
-    return min(_parse_fields(texts) & {".Node.ID", ".Service.ID", *(() if has_same_slots else (SLOT,))}, default=None)
+    fields = _parse_fields((container.hostname, *container.env, *(each.target for each in container.mounts)))
+    if SLOT in fields and {*slots} != {*range(1, len(slots) + 1)}:
+        field, remedy = SLOT, "replace the template with its value"
+        if isinstance(spec.mode, Replicated):
+            remedy += ", or scale the service to 0 and back if the slot doesn't matter"
+    elif ids := fields & {".Node.ID", ".Service.ID"}:
+        field, remedy = min(ids), f"replace the template with its value, or with {{{{{HOSTNAME}}}}} if any value works"
+    else:
+        return None
+    return Obstacle(f"{{{{{field}}}}} gets another value, so the application may not find its data; {remedy}")
 
 
 def find_differing_fields(spec: ServiceSpec, *mounts: Mount) -> set[str]:

@@ -12,7 +12,6 @@ from msgspec import Struct
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     is_volume_unpinned,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.docker_objects import DockerTask, PlacedSlot, list_placed_slots
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
@@ -20,6 +19,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.constraints import Operator, parse_constraints
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 
@@ -33,21 +33,6 @@ class VolumeCheck(Struct, frozen=True, kw_only=True):
     """Whether the imported service waits until the Docker Swarm service has stopped."""
 
 
-def check_templates(
-    spec: ServiceSpec, tasks: Collection[DockerTask], hosts: dict[str, str], stopped_slots: list[PlacedSlot] | None
-) -> Iterator[VolumeCheck]:
-    """Check the templates in a service's mounts. A problem rejects a stack's migration, but not an import by name."""
-    slots = list_placed_slots(tasks) if stopped_slots is None else stopped_slots
-    obstacle = templates.find_differing_template(spec)
-    if obstacle is None:
-        obstacle = templates.find_slot_gap(spec, [slot for slot, _ in slots])
-    if obstacle is not None:
-        yield VolumeCheck(text=obstacle.why, rejects=stopped_slots is not None)
-    if stopped_slots is None and slots and not is_global(spec) and templates.list_host_fields(spec):
-        placed = ", ".join(f"slot {slot} on {hosts.get(node, node)}" for slot, node in slots)
-        yield VolumeCheck(text=f"its data depends on the host ({placed}); check that each replica runs there")
-
-
 def check_volumes(
     view: StoreView,
     spec: ServiceSpec,
@@ -59,7 +44,7 @@ def check_volumes(
     slots = list_placed_slots(tasks) if stopped_slots is None else stopped_slots
     is_active = stopped_slots is None and any(each.is_active for each in tasks)
     if not slots:
-        yield from (_check_unused_volume(view, each) for each in list_slot_volume_mounts(spec, "", 1))
+        yield from _check_unused_volumes(view, spec, hosts.values())
     used_on: dict[VolumeKey, set[str]] = {}
     for slot, node_id in slots:
         for mounted in list_slot_volume_mounts(spec, "", slot):
@@ -71,8 +56,7 @@ def check_volumes(
                 continue  # The name that Docker Swarm used is unknown.
             is_writing = is_active and not mounted.mount.read_only
             if is_volume_unpinned(view, spec, mounted):
-                if not mounted.mount.read_only:
-                    yield _check_unpinned_volume(mounted, host)
+                yield from _check_reported(view, mounted, host)
             elif len(used_on[mounted.key]) == 1 or _find_pinned_host(view, mounted) == host:
                 yield from _check_pinned_volume(view, spec, mounted, host, is_writing=is_writing)
             else:
@@ -103,14 +87,40 @@ def _list_copy_nodes(view: StoreView, mounted: DataMount) -> set[NodeId]:
     return {each.node_id for each in view.local_volumes.values() if get_volume_key(each.held) == mounted.key}
 
 
-def _check_unused_volume(view: StoreView, mounted: DataMount) -> VolumeCheck:
-    """Describe a volume of a service that has no task history, as after it was scaled to 0."""
-    text = f"Docker Swarm has no task that shows which host has volume {mounted.key.name}"
-    if nodes := sorted(get_node_name(view, each) for each in _list_copy_nodes(view, mounted)):
-        return VolumeCheck(text=f"{text}; before the service runs, check that its data is on {' or '.join(nodes)}")
-    return VolumeCheck(
-        text=f"{text}, and no node has it; join that host first, or the service starts with an empty one"
-    )
+def _list_host_nodes(view: StoreView, host: str) -> set[NodeId]:
+    return {node.id for node in view.nodes.values() if node.description.hostname == host}
+
+
+def _check_unused_volumes(view: StoreView, spec: ServiceSpec, hosts: Collection[str]) -> Iterator[VolumeCheck]:
+    """Check a service that has no task history, as after it was scaled to 0. Any of the ``hosts`` can have its data.
+
+    Once they all report their volumes, the cluster uses the only copy, or waits for a user to choose one.
+    """
+    rules = parse_constraints(spec.task.placement.constraints)
+    named = {each.value for each in rules if each.key.lower() == "node.hostname" and each.operator is Operator.EQUAL}
+    joined = {each.description.hostname for each in view.nodes.values() if spec.task.driver in each.description.drivers}
+    absent = (named or {*hosts}) - joined
+    if absent and (mounted := next(list_slot_volume_mounts(spec, "", 1), None)):
+        text = (
+            f"Docker Swarm has no task that shows which host has volume {mounted.key.name}; "
+            f"join {', '.join(sorted(absent))} to this cluster with Docker"
+        )
+        yield VolumeCheck(text=text if named else f"{text}, or {suggest_host_constraint(spec)}", rejects=True)
+
+
+def suggest_host_constraint(spec: ServiceSpec) -> str:
+    return f"run `docker service update --detach --constraint-add node.hostname==HOST {spec.annotations.name}`"
+
+
+def _check_reported(view: StoreView, mounted: DataMount, host: str) -> Iterator[VolumeCheck]:
+    """Check that a host that has joined reports the copy that Docker Swarm used."""
+    nodes = _list_host_nodes(view, host)
+    if nodes and not nodes & _list_copy_nodes(view, mounted):
+        text = (
+            f"the data of volume {mounted.key.name} is on host {host}, but that node does not report it yet; "
+            "wait a minute, or check that it uses the same Docker engine"
+        )
+        yield VolumeCheck(text=text, rejects=True)
 
 
 def describe_missing_volume(view: StoreView, pinned: LocalVolume) -> str:
@@ -126,21 +136,15 @@ def _check_pinned_volume(
 ) -> Iterator[VolumeCheck]:
     """Verify that the cluster will choose the copy of a volume that Docker Swarm used."""
     volume, pinned = mounted.key.name, view.find_pinned_volume(mounted.key)
-    nodes = {node.id for node in view.nodes.values() if node.description.hostname == host}
-    copies = _list_copy_nodes(view, mounted)
+    nodes, copies = _list_host_nodes(view, host), _list_copy_nodes(view, mounted)
     where = f"the data of volume {volume} is on host {host}"
     scale = f"waits until you run `docker service scale {spec.annotations.name}=0`"
     if pinned is not None and pinned.missing:
         yield VolumeCheck(text=describe_missing_volume(view, pinned), rejects=True)
-    elif not nodes and pinned is not None:
-        text = f"{where}, but this cluster uses its copy on {get_node_name(view, pinned.node_id)}"
-        effect = f"; if that is the same host, the imported service {scale}, and otherwise it starts on that copy now"
-        yield VolumeCheck(text=text + effect if is_writing else text, blocks=is_writing)
     elif not nodes:
         yield VolumeCheck(text=f"{where}, which has not joined this cluster", rejects=True)
     elif not nodes & copies:
-        text = f"{where}, but that node does not report it yet; wait a minute, or check that it uses the same Docker engine"
-        yield VolumeCheck(text=text, rejects=True)
+        yield from _check_reported(view, mounted, host)
     elif not (copies if pinned is None else {pinned.node_id}) <= nodes:
         command = f"run `swarmctl volume pin docker/{volume} {get_node_name(view, min(nodes & copies))}`"
         text = f"{where}, but another node has a copy too; {command}"
@@ -154,8 +158,3 @@ def _check_pinned_volume(
     elif is_writing:
         text = f"Docker Swarm is using volume {volume} on host {host}, so the imported service {scale}"
         yield VolumeCheck(text=text, blocks=True)
-
-
-def _check_unpinned_volume(mounted: DataMount, host: str) -> VolumeCheck:
-    used = f"Docker Swarm has volume {mounted.key.name} on host {host}"
-    return VolumeCheck(text=f"{used}; it is not pinned, so imported tasks share it or start with an empty one")

@@ -59,7 +59,11 @@ async def plan_migration(move: StackMove) -> MovePlan:
     olds = {each.name: each for each in list_old_services(docker, options.stack)}
     steps = migration_plan.plan_migration(with_secret_values(source, docker, cluster, olds), cluster, options.stack)
     containers, discards = source.read_containers(), options.discards_anonymous_volumes
-    steps = [migration_plan.check_anonymous_volumes(x, olds.get(x.name), containers, discards=discards) for x in steps]
+    declared = source.read_image_volumes({each.spec.template.image for each in olds.values() if each.record.slots})
+    steps = [
+        migration_plan.check_anonymous_volumes(each, olds.get(each.name), containers, declared, discards=discards)
+        for each in steps
+    ]
     steps += migration_plan.list_abandoned_containers(docker, containers, options.stack)
     steps, trusted = await reject_untrusted(context, steps, docker, cluster, trusts_existing=options.trusts_existing)
     specs = {}

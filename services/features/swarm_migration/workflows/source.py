@@ -21,6 +21,7 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerSwarmState,
     DockerTask,
     ManagerHost,
+    parse_image_volumes,
 )
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec
 from swarmbus.kit.errors import FailedPrecondition
@@ -96,6 +97,14 @@ class DockerSwarm:
         except FailedPrecondition:
             return False
         return True
+
+    def read_image_volumes(self, images: Iterable[str]) -> dict[str, frozenset[str]]:
+        """Return the paths of the volumes that each image declares, for the images on the manager's own host."""
+        found = {}
+        for image in images:
+            with suppress(EngineRejection):
+                found[image] = parse_image_volumes(dict(self._get(f"/images/{image}/json")))
+        return found
 
     def requires_login(self, image: str) -> bool:
         """Return whether an image's registry rejects a lookup without a login. The engine itself stores no logins."""

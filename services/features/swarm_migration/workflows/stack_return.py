@@ -25,7 +25,7 @@ async def plan_return(move: StackMove) -> MovePlan:
         image = return_plan.find_replaced_image(step, cluster)
         if image is not None and not source.has_image(image):
             step = return_plan.block_pruned_image(step, image, cluster)
-        steps.append(step)
+        steps.append(return_plan.check_protections(step, cluster))
     host = source.read_hostname()
     steps = [return_plan.check_volumes_exist(each, olds.get(each.name), docker, cluster, host) for each in steps]
     return MovePlan(docker=docker, cluster=cluster, steps=steps)

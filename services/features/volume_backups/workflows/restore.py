@@ -50,7 +50,12 @@ from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACK
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
 from swarmbus.kit.model.status.legacy_text import parse_dump_path, reports_branch_choices, reports_inconsistency
-from swarmbus.kit.model.status.volume_availability import Nodes, get_node_display_name, get_volume_node_name
+from swarmbus.kit.model.status.volume_availability import (
+    Nodes,
+    find_available_copy,
+    get_node_display_name,
+    get_volume_node_name,
+)
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import (
     DOCKER,
@@ -251,7 +256,12 @@ async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) 
     context.output.on_interrupt = ""
     nodes: Nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
     pinned = await find_pinned_copy(context, key)
-    text = "was canceled: the volume became available again, a task still uses it, another restore started, or the job was removed"
+    copies = [each.volume for each in await list_volume_copies(context, key)]
+    if pinned is not None and (node := nodes.get(pinned.node_id)) and node.backed_up_at is not None:
+        copies = [each for each in copies if not each.kept]  # A host has joined, but the pin waits for a user.
+    text = "was canceled: a task still uses the volume, another restore started, or the job was removed"
+    if found := find_available_copy(copies, nodes):
+        text = f"was canceled: {get_volume_node_name(found, nodes)} has a copy that may have the current data"
     if pinned is not None and pinned.node_id != replaced:
         # The leader removes an applied job too, which a suspended or disconnected client can miss.
         text = "has an unknown result: it finished, or was canceled by another restore or a pin; check the data"

@@ -224,6 +224,7 @@ def _strip_node_details(node: Node) -> Node:
         NodeCapability.OVERLAY,
         NodeCapability.CONFINEMENT,
         NodeCapability.TASK_FIREWALL,
+        NodeCapability.LOOPBACK_PORTS,
         NodeCapability.RUNTIMES,
         NodeCapability.APP_PACKAGES,
         NodeCapability.SECRET_VARIABLES,

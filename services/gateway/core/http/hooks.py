@@ -16,6 +16,7 @@ from typing import Protocol
 
 from swarmbus.gateway.core.http.headers import GatewayResponse, Visitor
 from swarmbus.gateway.core.http.messages import Request
+from swarmbus.gateway.core.http.policy_settings import Login
 from swarmbus.gateway.core.http.virtual_hosts import host_and_path, normalize_path
 
 
@@ -33,6 +34,8 @@ class Admission:
         """The decoded path, without dot segments, repeated slashes, or the query string."""
         self.user = ""
         """The authenticated user, for the access log."""
+        self.login: Login | None = None
+        """It is set when the check starts, because the route's login can change before the check finishes."""
         self.preferred_task_id = ""
         """The task to use if it accepts new requests."""
         self.rewrite_response: Callable[[bytes, str], bytes] | None = None

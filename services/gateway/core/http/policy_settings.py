@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+Login = tuple[str, str]
+"""The login that admitted a request: a user name and its password hash, or the route and path of a login service."""
+
 
 class HttpPolicySettings(NamedTuple):
     """The options of a route that check or rewrite requests. See ``HttpConfig``."""
@@ -26,3 +29,9 @@ class HttpPolicySettings(NamedTuple):
     sticky_cookie: bool = False
     stack: str = ""
     """The stack whose share of password checks the route uses."""
+
+    def accepts_login(self, login: Login | None) -> bool:
+        """Return whether an earlier request's login is still sufficient."""
+        if self.password_hashes is not None:
+            return login is not None and login in self.password_hashes.items()
+        return not self.forward_auth_path or login == (self.forward_auth_route, self.forward_auth_path)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from swarmbus.gateway.core.http.headers import ForwardingHeaders
+from swarmbus.gateway.core.http.headers import ForwardingHeaders, KnownHeaders
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
@@ -44,6 +44,10 @@ class HttpClientInfo:
         if self._cached[0] is not service.settings:
             self._cached = service.settings, self._create_forwarding_headers(service, service.is_trusted_proxy)
         return self._cached[1]
+
+    def find_visitor_address(self, headers: KnownHeaders, service: PublishedPort) -> str:
+        forwarding = self.get_forwarding_headers(service) if service.settings.trusted_proxies else self.forwarding
+        return forwarding.identify(headers).address
 
     def format_date(self) -> bytes:
         """Return the Date header line. A worker never sets a locale, so the names are English."""

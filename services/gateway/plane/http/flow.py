@@ -14,13 +14,15 @@ from __future__ import annotations
 
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Container
+from collections.abc import Callable, Container
+from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.http.exchanges import IDEMPOTENT_METHODS, IDLE_REUSE_MAX_S
 from swarmbus.gateway.core.http.fast_path import FastPathStateMachine
 from swarmbus.gateway.core.http.headers import (
     GatewayResponse,
+    KnownHeaders,
 )
 from swarmbus.gateway.core.http.hooks import Admission
 from swarmbus.gateway.core.http.messages import Request
@@ -48,6 +50,7 @@ from swarmbus.gateway.plane.http.admission import (
 from swarmbus.gateway.plane.http.backend_dialer import DialOptions, HttpBackendDialer
 from swarmbus.gateway.plane.http.client_info import HttpClientInfo
 from swarmbus.gateway.plane.http.connection import FLUSH_THRESHOLD_BYTES, HttpEndpoint, TaskConnection
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.held_clients import RETRY_AFTER_S
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.load_balancing.task_pool import IDLE_S
@@ -63,9 +66,11 @@ _NO_SERVICE = PortSettings()
 
 class HttpProxyFlow(ABC):
     __slots__ = (
+        "_admission",
         "_backend_request",
         "_body_client_ip",
         "_client",
+        "_client_headers",
         "_connections",
         "_entry",
         "_exchanges",
@@ -89,6 +94,9 @@ class HttpProxyFlow(ABC):
         self._connections = info.connections
         self._service = info.published
         """The route of the service that the last request was for."""
+        self._client_headers: KnownHeaders = {}
+        self._admission: Admission | None = None
+        """The last request's headers as received, and its admission. The state machine doesn't keep them as long."""
         self._client = client
         self._exchanges = FastPathStateMachine(
             client,
@@ -132,6 +140,18 @@ class HttpProxyFlow(ABC):
     @property
     def is_silent(self) -> bool:
         return self._exchanges.has_no_request_yet
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        exchanges = self._exchanges
+        if exchanges.request is not None and exchanges.state is not ADMITTING and self._bind_access_check()(review):
+            self.abort()
+
+    def _bind_access_check(self) -> Callable[[AccessReview], bool]:
+        """Return the check for the last request. It doesn't refer to this object, so that it can outlast an upgrade."""
+        info, service, headers = self._info, self._service, self._client_headers
+        login = None if self._admission is None else self._admission.login
+        destination = info.destination.host
+        return lambda review: review.denies(service, partial(info.find_visitor_address, headers), destination, login)
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         if self._exchanges.target in targets:
@@ -348,7 +368,7 @@ class HttpProxyFlow(ABC):
         """Route the request to a service, apply that service's rules, and forward or reject the request."""
         exchanges, info, request = self._exchanges, self._info, self._exchanges.request
         assert request is not None, "there is a request to admit"
-        self._entry = exchanges.admission = None
+        self._entry = self._admission = exchanges.admission = None
         try:
             service = find_service(self._connections, self.published, request, is_plain=info.is_plain)
             if service.settings.https_port and b"x-forwarded-proto" in request.known:
@@ -359,6 +379,7 @@ class HttpProxyFlow(ABC):
             return
         method, _, version, known, _, length, is_last, binds_connection = request
         self._service, settings = service, service.settings
+        self._client_headers = known
         exchanges.forwarding = info.get_forwarding_headers(service) if settings.trusted_proxies else info.forwarding
         if version == b"2" and (binds_connection or not settings.http2) and not self._accept_stream(service, request):
             return
@@ -409,7 +430,7 @@ class HttpProxyFlow(ABC):
         if settings.logged_as:
             self._entry = AccessLogEntry(self._connections, service, request, visitor.address)
         if policy is not None:
-            admission = self._exchanges.admission = Admission(request, visitor)
+            admission = self._admission = self._exchanges.admission = Admission(request, visitor)
             if self._entry is not None:
                 self._entry.admission = admission
             policy.check_client(admission)

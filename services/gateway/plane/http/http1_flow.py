@@ -184,7 +184,9 @@ class Http1Flow(HttpProxyFlow):
         assert task is not None, "a task has responded"
         self._task = None
         connections.remove(self)
-        switched = UpgradedFlow(connections, self.published, target, self._client, task, self._exchanges.meter)
+        switched = UpgradedFlow(
+            connections, self.published, target, self._client, task, self._exchanges.meter, self._bind_access_check()
+        )
         connections.start_flow(switched, switched.start)
 
     def _switch_to_http2(self) -> None:

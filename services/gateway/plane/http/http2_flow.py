@@ -25,6 +25,7 @@ from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.plane.http.client_info import HttpClientInfo
 from swarmbus.gateway.plane.http.connection import HttpConnection
 from swarmbus.gateway.plane.http.http2_stream import StreamFlow, send_local_response
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.messages import PortSettings
@@ -127,6 +128,10 @@ class Http2Flow:
         if self._connections.is_stopping:
             self.announce_shutdown()
         self.on_socket_ready()
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        for stream in list(self._streams.values()):
+            stream.abort_if_denied(review)
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         for stream in list(self._streams.values()):

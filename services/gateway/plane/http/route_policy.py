@@ -99,6 +99,7 @@ class RoutePolicy:
             raise self._report_failure(admission, f"basic-auth cannot check passwords: {error}") from None
         # Check an unknown user against another user's hash, so that the response takes as long as for a known user.
         password_hash = hashes.get(user) or next(iter(hashes.values()))
+        admission.login = user, password_hash
         key = checker.compute_key(user, password, password_hash)
         is_valid = checker.get_cached_result(key)
         if is_valid is None:
@@ -124,6 +125,7 @@ class RoutePolicy:
         login = self._resources.routes.get(self._settings.forward_auth_route)
         if login is None:
             raise unavailable_response(admission.error_page)
+        admission.login = self._settings.forward_auth_route, self._settings.forward_auth_path
         request = ForwardAuthRequest(
             self._resources.connections,
             login,

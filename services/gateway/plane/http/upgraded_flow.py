@@ -6,11 +6,12 @@ Invariant: data of the new protocol that was read together with the last HTTP me
 from __future__ import annotations
 
 import socket
-from collections.abc import Container
+from collections.abc import Callable, Container
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
 from swarmbus.gateway.core.load_balancing.traffic_counters import RequestMeter
 from swarmbus.gateway.plane.http.connection import HttpConnection
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.transport.relay import RelayEndpoint
@@ -28,6 +29,7 @@ class UpgradedFlow:
         client: HttpConnection,
         task: HttpConnection,
         meter: RequestMeter,
+        is_denied: Callable[[AccessReview], bool],
     ) -> None:
         """The caller must already have counted this connection in ``target.open`` and ``meter``."""
         self.published = published
@@ -36,6 +38,7 @@ class UpgradedFlow:
         self._connections = connections
         self._target = target
         self._meter = meter
+        self._is_denied = is_denied
         is_raw = isinstance(client.sock, socket.socket) and isinstance(task.sock, socket.socket)
         from_client = self._from_client = RelayEndpoint(client.sock, connections.shared, self, is_raw=is_raw)
         from_task = self._from_task = RelayEndpoint(task.sock, connections.shared, self, is_raw=is_raw)
@@ -59,6 +62,10 @@ class UpgradedFlow:
     def start(self) -> None:
         self._from_client.forward_to_peer()
         self._from_task.forward_to_peer()
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        if self._is_denied(review):
+            self.abort()
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         if self._target in targets:

@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
 from swarmbus.gateway.core.load_balancing.load_balancer import MAGLEV, BackendPool, BackendTarget
+from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.backend_wait_queue import BackendWaitQueue
 from swarmbus.gateway.plane.load_balancing.published_port import PublishedPort
 from swarmbus.gateway.plane.load_balancing.task_pool import TaskConnectionPool
@@ -80,6 +81,9 @@ class ProxiedFlow(Protocol):
 
     def abort(self) -> None:
         """Close the connection immediately."""
+
+    def abort_if_denied(self, review: AccessReview) -> None:
+        """Close the connection, or its affected streams, immediately if the access controls no longer admit it."""
 
     def abort_if_using(self, targets: Container[BackendTarget]) -> None:
         """Close the connection, or its affected streams, immediately if it leads to one of these tasks."""

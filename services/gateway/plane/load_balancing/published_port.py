@@ -68,14 +68,17 @@ class PublishedPort:
         "has_request_rules",
         "idle_s",
         "is_refused",
+        "is_routed",
         "is_simple",
         "key",
         "listeners",
+        "maintenance_deadline",
         "members",
         "open",
         "policy",
         "pool",
         "scaling",
+        "service_id",
         "services_by_host",
         "settings",
         "shared_port",
@@ -92,6 +95,12 @@ class PublishedPort:
         self.key, self.pool = key, pool
         self.settings = PortSettings()
         self.scaling = RouteScaling()
+        self.is_routed = False
+        """Whether the route table has this key. A shared port and a removed route don't."""
+        self.service_id = ""
+        """The route's service. Unlike ``scaling``, it remains after the route is removed, for the open connections."""
+        self.maintenance_deadline = float("inf")
+        """When the connections from before maintenance mode are closed."""
         self.traffic = TrafficCounters()
         """The counters of the route's service, which its other routes share."""
         self.has_request_rules = False

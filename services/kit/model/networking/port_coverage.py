@@ -1,6 +1,9 @@
 """Extends the access controls of a published port to the service's other ports with the same target.
 
-Invariant: a port without the option ``public`` has each kind of access control that any port with its target has.
+Invariants:
+
+- A port without the option ``public`` has each kind of access control that any port with its target has.
+- If a port has a login, every port with its target serves HTTP, so that it can remove the login's headers.
 """
 
 from __future__ import annotations
@@ -32,9 +35,19 @@ def list_written_ports(spec: ServiceSpec) -> list[PortConfig]:
 def cover_port(port: PortConfig, ports: Iterable[PortConfig]) -> PortConfig:
     """Return a port with the access controls that it lacks, each from the first of ``ports`` that has it."""
     ingress = port.ingress
-    for other in () if ingress.public else _select_siblings(port, ports):
-        ingress = _add_missing_controls(ingress, other.ingress)
+    for other in _select_siblings(port, ports):
+        if not ingress.public:
+            ingress = _add_missing_controls(ingress, other.ingress)
+        elif _list_login_headers(other.ingress):
+            ingress = replace(ingress, http=ingress.http or _NO_HTTP)
     return port if ingress == port.ingress else replace(port, ingress=replace(ingress, plane=DataPlane.USERLAND))
+
+
+def list_covered_ports(spec: ServiceSpec) -> list[PortConfig]:
+    """Return a stored spec's ports, each with the access controls of its target."""
+    ports = list_written_ports(spec)
+    guarded = [each for each in ports if list_access_controls(each.ingress)]
+    return [cover_port(each, guarded) for each in ports]
 
 
 def list_foreign_login_headers(port: PortConfig, ports: Iterable[PortConfig]) -> list[str]:
@@ -57,9 +70,9 @@ def format_port_numbers(port: PortConfig) -> str:
 def find_uncovered_ports(spec: ServiceSpec) -> Iterator[tuple[int, str]]:
     """Yield the index of each port on which gateways can't enforce the controls of its target, with the reason."""
     ports = list_written_ports(spec)
-    guarded = [each for each in ports if list_access_controls(each.ingress)]
-    for index, port in enumerate(ports):
-        own, covered = port.ingress, cover_port(port, guarded).ingress
+    h2c_ports = [x for x in ports if (x.ingress.http or _NO_HTTP).h2c and list_access_controls(x.ingress)]
+    for index, (port, result) in enumerate(zip(ports, list_covered_ports(spec), strict=True)):
+        own, covered = port.ingress, result.ingress
         if covered == own:
             continue
         missing = " and ".join(each for each in list_access_controls(covered) if each not in list_access_controls(own))
@@ -67,11 +80,12 @@ def find_uncovered_ports(spec: ServiceSpec) -> Iterator[tuple[int, str]]:
         obstacles = {
             "sni": own.sni,
             "proxy-from": own.proxy_from and not own.tls_secret,
-            "no h2c": any((each.ingress.http or _NO_HTTP).h2c for each in _select_siblings(port, guarded)),
+            "no h2c": any(_select_siblings(port, h2c_ports)),
         }
         cause = next((name for name, value in obstacles.items() if value and covered.http and not own.http), "")
         if cause := "mode=host" if port.publish_mode is PublishMode.HOST else cause:
-            yield index, f"would bypass {missing} of target port {port.target_port}, because it has {cause}"
+            effect = "let clients forge the login headers" if own.public else f"bypass {missing}"
+            yield index, f"would {effect} of target port {port.target_port}, because it has {cause}"
 
 
 def _select_siblings(port: PortConfig, ports: Iterable[PortConfig]) -> Iterator[PortConfig]:

@@ -5,7 +5,8 @@ Invariant: a port with an access control is reachable only through a gateway tha
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple
 
 from swarmbus.kit.model.networking.ingress import (
@@ -18,7 +19,7 @@ from swarmbus.kit.model.networking.ingress import (
 )
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
-from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.model.states import Protocol, PublishMode, Role
 from swarmbus.kit.model.status.remedy import Placeholder, host_command, suggest
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 from swarmbus.kit.model.typed_data.node_reports import has_capability
@@ -155,7 +156,13 @@ def format_task_socket_name(port: int) -> str:
     return f"task-{port}.sock"
 
 
-def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iterator[str]:
+def can_bind_to_loopback(node: Node, nodes: Iterable[Node]) -> bool:
+    """Return whether a node can bind a container's ports to loopback, and every possible leader can route to them."""
+    managers = (each for each in nodes if each.role is Role.MANAGER)
+    return all(has_capability(each, NodeCapability.LOOPBACK_PORTS) for each in chain([node], managers))
+
+
+def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Collection[Node]) -> Iterator[str]:
     """Yield a warning for each service with a restricted port whose tasks may accept direct connections."""
     exposed = [each for each in nodes if not has_capability(each, NodeCapability.TASK_FIREWALL)]
     for spec in specs:
@@ -163,9 +170,12 @@ def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Iterable[Node]) ->
         if not any({*x.addresses} - {*ANY_ADDRESSES} or x.task_socket or list_access_controls(x) for x in ports):
             continue
         warning = f"warning: clients can bypass the access controls of {spec.annotations.name}"
+        eligible = [each for each in exposed if spec.task.driver in each.description.drivers]
+        if spec.task.driver == "docker":
+            eligible = [each for each in eligible if not can_bind_to_loopback(each, nodes)]
         if spec.task.driver_options.get("network") == "host":
             yield f"{warning}, because its containers use the host's network"
-        elif names := sorted(each.name for each in exposed if spec.task.driver in each.description.drivers):
+        elif names := sorted(each.name for each in eligible):
             where = names[0] + (f" and {len(names) - 1} more" if names[1:] else "")
             yield f"{warning} on nodes without a firewall for task ports ({where}); run `supervisor doctor` there"
 

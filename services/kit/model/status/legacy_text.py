@@ -44,6 +44,7 @@ _ERRORS = {
     ReasonCode.DIRECTORY_MISSING: "this node lacks the data that the service had in {detail} on node {subject}",
     ReasonCode.DIRECTORY_LOST: "bind source {detail} is missing or was replaced: its disk may not be mounted",
     ReasonCode.ADDRESS_CHANGED: "task: the node's address changed",
+    ReasonCode.PORT_ACCESS_CHANGED: "task: the access to its ports changed",
 }
 """The formats of ``TaskStatus.error``."""
 _WAITS = {

@@ -30,6 +30,8 @@ class ReasonCode(StrEnum):
     """The container was stopped by a stop or restart of the Docker engine."""
     ADDRESS_CHANGED = "address-changed"
     """The container was stopped because its ports were bound to a former address of its node."""
+    PORT_ACCESS_CHANGED = "port-access-changed"
+    """The container was stopped because its ports must be closed or opened to other hosts."""
     NODE_CONDITION = "node-condition"
     """The task was moved before it ran, because its node has the condition ``subject``."""
     IMAGE_UNAVAILABLE = "image-unavailable"
@@ -85,7 +87,12 @@ class Reason(Value, frozen=True, kw_only=True):
     @property
     def is_caused_by_node(self) -> bool:
         """Whether the task's node stopped it, so that the exit is no failure of the application."""
-        return self.code in {ReasonCode.HOST_RESTARTED, ReasonCode.ENGINE_STOPPED, ReasonCode.ADDRESS_CHANGED}
+        return self.code in {
+            ReasonCode.HOST_RESTARTED,
+            ReasonCode.ENGINE_STOPPED,
+            ReasonCode.ADDRESS_CHANGED,
+            ReasonCode.PORT_ACCESS_CHANGED,
+        }
 
 
 class UpdateReason(Value, frozen=True, kw_only=True):
@@ -122,6 +129,7 @@ _DESCRIPTIONS = {
     ReasonCode.HOST_RESTARTED: "the host was restarted, and its exit status is not known",
     ReasonCode.ENGINE_STOPPED: "the Docker engine was stopped or restarted",
     ReasonCode.ADDRESS_CHANGED: "the node's address changed",
+    ReasonCode.PORT_ACCESS_CHANGED: "the access to its ports changed",
     ReasonCode.NODE_CONDITION: "moved because of node condition {subject}",
     ReasonCode.IMAGE_UNAVAILABLE: "cannot pull image {subject}: {detail}",
     ReasonCode.NO_SUITABLE_NODE: "no node can run it: {detail}",

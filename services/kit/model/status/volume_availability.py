@@ -36,6 +36,14 @@ def find_available_copy(copies: Sequence[LocalVolume], nodes: Mapping[NodeId, No
     return next(usable, None)
 
 
+def list_rejoined_copies(copies: Sequence[LocalVolume], nodes: Nodes) -> list[LocalVolume]:
+    """Return the copies that can take over a pin that still refers to a node of the cluster backup."""
+    former = {each.id for each in copies if each.node_id in nodes and nodes[each.node_id].backed_up_at is not None}
+    if not any(each.kept and each.id in former for each in copies):
+        return []
+    return [each for each in copies if each.id not in former and each.node_id in nodes and each.moved_to is None]
+
+
 def is_restarting(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -> bool:
     """Return whether a copy's node has announced a restart, after which tasks can use the copy."""
     node = None if volume.missing else nodes.get(volume.node_id)

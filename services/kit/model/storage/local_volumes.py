@@ -41,6 +41,8 @@ SLOT_SUFFIX = '{{if eq .Task.Slot "2" "3"}}-{{.Task.Slot}}{{end}}'
 
 Unlike other templates, it expands to only three names, so the permission checks can judge each of them.
 """
+UNKNOWN_NODE = NodeId("unknown")
+"""The former node that has the volumes whose location a cluster backup doesn't record."""
 VOLUMES_MAX = 1000
 """Maximum number of local volumes that a node reports."""
 NAME_MAX = 255

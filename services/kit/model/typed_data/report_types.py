@@ -36,6 +36,8 @@ class NodeCapability(StrEnum):
     """The node can run the conda packages in an application's image."""
     TASK_FIREWALL = "Firewall/task-ports"
     """The node blocks direct connections to the ports of its tasks."""
+    LOOPBACK_PORTS = "Task/loopback-ports"
+    """The agent reads ``AssignedTask.port_access``. As the leader, the node routes to a container's port on loopback."""
     RESTORE_TESTS = "RestoreTest/original"
     """The agent reads ``ORIGINAL_TASK``."""
     STORED_OPERATIONS = "Dispatcher/operations"

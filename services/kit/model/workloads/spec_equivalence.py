@@ -9,8 +9,18 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
-from swarmbus.kit.model.specs import EndpointSpec, HealthCheck, IngressConfig, Placement, ServiceSpec, TaskSpec
+from swarmbus.kit.model.specs import (
+    EndpointSpec,
+    HealthCheck,
+    IngressConfig,
+    Placement,
+    PortConfig,
+    ServiceSpec,
+    TaskSpec,
+)
+from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.syntax.hostname import format_hosts_entry
 
@@ -22,7 +32,7 @@ _DEFAULT_CHECK = HealthCheck()
 
 def is_same_work(old: SpecVersion | ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether tasks of a stored template or an earlier spec are equivalent to those of a new spec."""
-    return endpoint_of_tasks(old.endpoint) == endpoint_of_tasks(new.endpoint) and are_task_specs_equivalent(
+    return endpoint_of_tasks(old) == endpoint_of_tasks(new) and are_task_specs_equivalent(
         _with_reloaded_secret(old.task, new), new.task
     )
 
@@ -61,11 +71,18 @@ def are_task_specs_equivalent(old: TaskSpec, new: TaskSpec) -> bool:
     return normalize_task_spec(old) == normalize_task_spec(new)
 
 
-def endpoint_of_tasks(endpoint: EndpointSpec) -> EndpointSpec:
-    """Return the part of an endpoint that tasks depend on."""
-    if all(port.ingress == _DEFAULT_INGRESS for port in endpoint.ports):
-        return endpoint
-    return replace(endpoint, ports=tuple(replace(port, ingress=_DEFAULT_INGRESS) for port in endpoint.ports))
+def endpoint_of_tasks(spec: SpecVersion | ServiceSpec) -> EndpointSpec:
+    """Return the part of an endpoint that tasks depend on. In host mode, a task listens on a port's addresses itself."""
+
+    def keep_task_options(port: PortConfig) -> PortConfig:
+        if port.publish_mode is not PublishMode.HOST:
+            return replace(port, ingress=_DEFAULT_INGRESS)
+        addresses = effective_port(port, spec.annotations.labels).ingress.addresses
+        return replace(port, ingress=IngressConfig(addresses=tuple(sorted(addresses))))
+
+    if not spec.endpoint.ports:
+        return spec.endpoint
+    return replace(spec.endpoint, ports=tuple(map(keep_task_options, spec.endpoint.ports)))
 
 
 def normalize_task_spec(task: TaskSpec) -> TaskSpec:

@@ -108,10 +108,10 @@ class Workspace:
     def list_project_files(self, project: Path) -> Sequence[str]:
         """Return the files of a local project, without ignored and secret files."""
         if not project.is_relative_to(self.directory):
-            return list_source_files(project)
+            return list_source_files(project, self.request.secret_files)
         prefix = "" if project == self.directory else f"{project.relative_to(self.directory)}/"
         own = [name.removeprefix(prefix) for name in self.request.files if name.startswith(prefix)]
-        return own or list_source_files(project)
+        return own or list_source_files(project, self.request.secret_files)
 
     def copy_project(self, project: Path) -> Path:
         """Return a copy of a local project. Relative paths between copies are the same as between the originals."""

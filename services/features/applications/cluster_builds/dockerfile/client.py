@@ -48,7 +48,7 @@ async def build_dockerfile(
 
     build.log.secrets += select_credentials(dict(build.source.args)).values()
     source = build.source
-    found = await asyncio.to_thread(scan_context, source.context, source.path)
+    found = await asyncio.to_thread(scan_context, source.context, source.path, source.secret_files)
     ignore_file = await asyncio.to_thread(find_ignore_file, source.context, source.path)
     if found.secret:
         report(f"warning: the build doesn't get files with keys or passwords: {format_names(found.secret)}")

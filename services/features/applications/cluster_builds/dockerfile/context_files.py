@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmbus.features.applications.builders.sensitive_files import is_secret_file
+from swarmbus.features.applications.builders.sensitive_files import DeclaredFiles, is_secret_file
 from swarmbus.features.applications.builders.source_files import list_tracked_files
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.spec.text_files import read_user_file
@@ -52,12 +52,13 @@ def find_ignore_file(context: Path, dockerfile: Path) -> Path:
     return own if own.is_file() else context / ".dockerignore"
 
 
-def scan_context(context: Path, dockerfile: Path) -> ContextFiles:
+def scan_context(context: Path, dockerfile: Path, secret_files: Iterable[Path] = ()) -> ContextFiles:
     """Classify the paths that aren't ignored. No link is followed. Raises InvalidArgument."""
     ignore_file = find_ignore_file(context, dockerfile)
     rules = list(_read_rules(ignore_file)) if ignore_file.is_file() else []
     searches_ignored = any(each.includes and each.is_nested for each in rules)
     named, tracked = {each.text for each in rules if each.includes}, list_tracked_files(context)
+    declared = DeclaredFiles(secret_files)
     found, pending = ContextFiles([], [], []), [""]
     while pending:
         prefix = pending.pop()
@@ -70,7 +71,7 @@ def scan_context(context: Path, dockerfile: Path) -> ContextFiles:
                 continue
             if is_included:
                 is_secret = not is_directory and is_secret_file(
-                    context / name, is_named=name in named, is_tracked=name in tracked
+                    context / name, declared, is_named=name in named, is_tracked=name in tracked
                 )
                 (found.secret if is_secret else found.files).append(name)
             if is_directory and (is_included or searches_ignored):

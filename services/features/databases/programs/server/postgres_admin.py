@@ -31,6 +31,7 @@ from swarmbus.features.databases.programs.server.postgres_logins import (
 from swarmbus.features.databases.programs.server.postgres_process import RELOADED_SETTINGS, choose_settings
 from swarmbus.features.databases.programs.server.postgres_readers import (
     has_triggers,
+    move_privileges,
     reassign_objects_of_readers,
     restrict_readers,
     wait_for_open_transactions,
@@ -158,6 +159,8 @@ def _grant_access(task: ServerTask, configuration: Configuration) -> None:
             if not has_triggers(admin):
                 restrict_readers(admin)
             reassign_objects_of_readers(admin)
+            # No trigger runs after a grant on the database, or after a role has become a reader.
+            move_privileges(admin)
             grant_access(admin)
 
 

@@ -18,6 +18,7 @@ from typing import Final
 from swarmbus.features.databases.core.logins import (
     CONSOLE_LOGIN,
     LOGIN_GROUP,
+    PUBLIC_DDL_GROUP,
     PUBLIC_GROUP,
     READ_GROUP,
     SECOND_LOGIN,
@@ -120,7 +121,7 @@ def set_up_logins(task: ServerTask, admin: Connection, wanted: TaskConfiguration
     changed = [name for name in {**before, **groups} if before.get(name) != groups.get(name)]
     statements = ["SET LOCAL log_min_messages = error"]
     # Every server has all groups, because a dump of another server can name them.
-    needed = (LOGIN_GROUP, READ_GROUP, WRITE_GROUP, PUBLIC_GROUP, *groups)
+    needed = (LOGIN_GROUP, READ_GROUP, WRITE_GROUP, PUBLIC_GROUP, PUBLIC_DDL_GROUP, *groups)
     statements += (f"CREATE ROLE {quote_name(x)}" for x in needed if x not in existing)
     for name in changed:
         statements += _build_access_statements(quote_name(name), groups.get(name))

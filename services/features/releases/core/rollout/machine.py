@@ -110,9 +110,7 @@ class ReleaseMachine:
         request = self._request
         match event:
             case Snapshot():
-                self._pacing.record(
-                    now, is_changed=(event.services, event.tasks) != (self._snapshot.services, self._snapshot.tasks)
-                )
+                self._pacing.record(now, is_changed=_summarize(event) != _summarize(self._snapshot))
                 self._snapshot = event
                 self.stack.record_results(now, event)
             case events.Written(service=service):
@@ -437,7 +435,9 @@ class ReleaseMachine:
             request = self._observe(now, restored)
             return replace(request, with_tasks=request.with_tasks | self._plan.changed)
         is_running = all(isinstance(each.state, Restored) for each in restored)
-        state, warnings = rollback.judge_rollback(self._plan, self._status, fresh, self._out, is_running=is_running)
+        state, warnings = rollback.judge_rollback(
+            self._plan, self._status, self._precedent, fresh, self._out, is_running=is_running
+        )
         return self._end(state, warnings=(*self._status.warnings, *warnings))
 
 
@@ -449,3 +449,9 @@ def _format_interrupted_message(steps: Sequence[ReleaseStep]) -> str:
     later = ", ".join(each.name for each in steps[1:])
     unchanged = later and f", and these services are unchanged: {later}"
     return f"interrupted: service {steps[0].name} may have changed{unchanged}. Deploy again to continue"
+
+
+def _summarize(snapshot: Snapshot) -> object:
+    """Return the state whose changes are progress. It omits the versions of tasks, which every probe increases."""
+    tasks = {task.id: (task.desired_state, task.status) for each in snapshot.tasks.values() for task in each}
+    return snapshot.services, tasks

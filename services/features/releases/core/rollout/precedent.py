@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from swarmbus.features.releases.core.steps import is_unverified_change
-from swarmbus.features.releases.records import ReleasePlan, ReleaseRecord, ReleaseState, is_same_deployment
+from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseRecord, ReleaseState, is_same_deployment
 
 
 class Precedent(Struct, frozen=True):
@@ -23,6 +23,8 @@ class Precedent(Struct, frozen=True):
     """How the ports responded in the last version that worked, in the form of ``ReleaseStatus.responded``."""
     always_failed: frozenset[str] = frozenset()
     """The services of an application that failed in an earlier release, and that no other release got to work."""
+    unverified: dict[str, int] = {}
+    """The services that a rollback would return to the version of a release that didn't succeed, with its number."""
 
 
 def find_precedent(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> Precedent:
@@ -40,7 +42,22 @@ def find_precedent(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> Prece
             if step.old is not None and not is_same_deployment(spec, step.old):
                 replaced.add(name)
     responded = next((each.status.responded for each in reversed(earlier) if each.status.responded), ())
-    return Precedent(frozenset(accepted), frozenset(replaced), responded, _find_always_failed(plan, earlier))
+    always_failed, unverified = _find_always_failed(plan, earlier), _find_unverified(plan, earlier)
+    return Precedent(frozenset(accepted), frozenset(replaced), responded, always_failed, unverified)
+
+
+def _find_unverified(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> dict[str, int]:
+    targets = {step.name: step.old for step in plan.steps if step.old} | plan.rollback_targets
+    verified, unverified = set[str](), dict[str, int]()
+    for record in earlier if plan.previous_variables is None else ():
+        old = record.unpack_plan()
+        for step in (each for each in old.steps if each.name in targets and not is_unverified_change(old, each)):
+            if step.spec is not None and is_same_deployment(step.spec, targets[step.name]):
+                if record.release.state is ReleaseState.SUCCEEDED:
+                    verified.add(step.name)
+                elif step.verb is not PlanAction.LEAVE:
+                    unverified.setdefault(step.name, record.release.number)
+    return {name: number for name, number in unverified.items() if name not in verified}
 
 
 def _find_always_failed(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> frozenset[str]:

@@ -13,6 +13,7 @@ from msgspec import Struct
 from swarmbus.features.releases.core.port_changes import list_port_conflicts
 from swarmbus.features.releases.core.rollout.events import Action, Inspected, Note, Snapshot
 from swarmbus.features.releases.core.rollout.failures import Failure, PortFailure, is_broken
+from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import (
     PlanAction,
@@ -208,7 +209,13 @@ def _is_removable_process(plan: ReleasePlan, step: ReleaseStep) -> bool:
 
 
 def judge_rollback(
-    plan: ReleasePlan, status: ReleaseStatus, snapshot: Snapshot, out: list[Action], *, is_running: bool
+    plan: ReleasePlan,
+    status: ReleaseStatus,
+    precedent: Precedent,
+    snapshot: Snapshot,
+    out: list[Action],
+    *,
+    is_running: bool,
 ) -> tuple[ReleaseState, tuple[str, ...]]:
     """Return a release's final state and warnings. ``is_running`` is set if all restored services have converged."""
     current = snapshot.services
@@ -225,7 +232,12 @@ def judge_rollback(
         out.append(Note(f"these services stay removed: {', '.join(missing)}"))
     undone = [(get_previous_spec(plan, step), step.spec) for step in plan.steps if step.name in status.undone]
     warnings = tuple(filter(None, (describe_kept_protections(old, spec) for old, spec in undone if old and spec)))
-    if remaining or missing or not is_running:
+    unverified = {name: number for name, number in precedent.unverified.items() if name in status.undone}
+    warnings += tuple(
+        f"{name} is back at the version of release {number}, which was never verified"
+        for name, number in unverified.items()
+    )
+    if remaining or missing or unverified or not is_running:
         return ReleaseState.FAILED, warnings
     if plan.previous_variables is not None and plan.previous_variables.values:
         out.append(Note(f"the variables of {plan.stack} are unchanged"))

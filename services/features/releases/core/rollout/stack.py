@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.references import refers_to
 from swarmbus.features.releases.core.rollout import rollback
 from swarmbus.features.releases.core.rollout.baseline import list_previous_results, uses_rotated_object
 from swarmbus.features.releases.core.rollout.display import ProgressQueue
@@ -51,10 +51,10 @@ from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, UpdateState
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.workloads.app_variables import RELEASE
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_permitted_completion,
@@ -222,6 +222,22 @@ class StackProgress:
             yield Note(f"already changed: {', '.join(changed)}")
         else:
             yield Note(f"{failed} failed, so no other services were changed")
+        if missing := self._list_uncreated_servers(failed, unchanged):
+            yield Note(f"if {failed} needs one of {', '.join(missing)}, add that service to its depends_on")
+
+    def _list_uncreated_servers(self, job: str, unchanged: Sequence[str]) -> list[str]:
+        """Return the new services with other code that wait for a release job, which may use one without naming it."""
+        specs = self._plan.specs
+        if job != f"{self._plan.stack}_{RELEASE}" or job not in specs:
+            return []
+        image = split_image(specs[job].task.container.image)[0]
+        return [
+            step.name
+            for step in self._plan.steps
+            if step.verb is PlanAction.CREATE and step.name in unchanged
+            if step.spec and split_image(step.spec.task.container.image)[0] != image
+            if all(each.service != job for each in step.spec.depends_on)
+        ]
 
     # -- verifying
 
@@ -436,14 +452,4 @@ def _may_be_awaited(other: ServiceRelease, crashing: ServiceRelease) -> bool:
     # Each attempt prolongs an outage, so neither a worker with the same code nor a proxy in front is a reason to wait.
     is_other_image = split_image(spec.task.container.image)[0] != split_image(own.task.container.image)[0]
     is_migration = get_permitted_completion(spec) is Completion.ONCE
-    return _refers_to(own, spec) or ((is_migration or is_other_image) and not _refers_to(spec, own))
-
-
-def _refers_to(spec: ServiceSpec, other: ServiceSpec) -> bool:
-    """Return whether a service's variables, command, or dependencies have another service's name or published port."""
-    container, name = spec.task.container, other.annotations.name
-    host = name.removeprefix(f"{other.annotations.labels.get(STACK_LABEL)}_")
-    wanted = {name, host, *(str(each.published_port) for each in other.endpoint.ports if each.published_port)}
-    values = (each.partition("=")[2] for each in container.env)
-    texts = (*values, *container.command, *container.args, *(each.service for each in spec.depends_on))
-    return any(wanted.intersection(re.findall(r"[\w-]+", text)) for text in texts)
+    return refers_to(own, spec) or ((is_migration or is_other_image) and not refers_to(spec, own))

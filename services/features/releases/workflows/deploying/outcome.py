@@ -73,7 +73,8 @@ def _describe(
         yield f"these new services are live: {', '.join(_format_with_ports(lasting[name]) for name in live)}"
     if not is_first and (modified := sorted(remaining.difference(down, live))):
         yield f"these services keep the changes of this deployment: {', '.join(modified)}"
-    if lasting and not (down or is_first or remaining or failing & lasting.keys()):
+    is_unrestored = bool(status.undone) and status.state is ReleaseState.FAILED
+    if lasting and not (down or is_first or remaining or is_unrestored or failing & lasting.keys()):
         yield f"the previous version of {plan.stack} {'runs again' if changed and status.undone else 'is still running'}"
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
     if is_first:
@@ -84,7 +85,7 @@ def _describe(
             if plan.hint_scope.keeps_replicas and has_site and not sites and broken and broken <= {*others}:
                 yield _format_scale_hint(plan, sorted(broken))
     elif (
-        (remaining or has_removed or failing & lasting.keys())
+        (remaining or has_removed or is_unrestored or failing & lasting.keys())
         and plan.previous_variables is None
         and not plan.is_rollback
     ):

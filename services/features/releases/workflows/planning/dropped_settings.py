@@ -57,7 +57,9 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
         for each in changes:  # The leader rejects a removal.
             is_manual = (each.option, each.new_value) in in_file and (each.option, each.value) not in in_file
             cause = ", which may have been set outside the stack file" if is_manual else ""
-            await confirm(f"removes or changes {each.describe()} of {step.name}", needs_option=is_manual, cause=cause)
+            setting = f"{each.describe()} of {step.name}"
+            change = f"changes {setting} to {each.new_value}" if each.new_value else f"removes {setting}"
+            await confirm(change, needs_option=is_manual, cause=cause)
     return warnings
 
 

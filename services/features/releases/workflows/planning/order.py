@@ -14,11 +14,13 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.port_changes import list_port_conflicts
+from swarmbus.features.releases.core.references import refers_to
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.model.networking.port_policies import get_login_service_names
 from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
+from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import RELEASE
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -27,6 +29,7 @@ from swarmbus.kit.model.workloads.writers import (
     is_long_running,
     is_same_program,
     list_taken_data,
+    locate_database,
     map_written_data,
 )
 from swarmbus.spec.stack.file import StackFile
@@ -53,7 +56,8 @@ def order_steps(steps: Sequence[ServiceStep], file: StackFile, running: Containe
     gates = [name for name in specs if name == release or (name in awaited and is_unscheduled_job(specs[name]))]
     # Deploy backing services, such as databases, before the release job. If such a service is already running and the
     # job doesn't depend on it, update it after the job like any other service.
-    backing = _find_backing_services(file, specs, needs, release) if release else ()
+    planned = specs | {step.name: step.spec for step in steps if step.spec and step.name in specs}  # With variables.
+    backing = _find_backing_services(file, planned, needs, release) if release else ()
     updated = {step.name for step in steps if step.verb is PlanAction.UPDATE and step.name in running}
     backing = [name for name in backing if name in needs[release] or name not in updated]
     before_release = {release, *(each for name in (release, *backing) if name for each in (name, *needs[name]))}
@@ -129,7 +133,8 @@ def _find_backing_services(
 ) -> list[str]:
     """Return the services that the release job may use without declaring it, such as a database.
 
-    They are the long-running services that neither run the job's code nor depend on a service that does.
+    They are the database servers and the long-running services that the job names, unless they run the job's code or
+    depend on a service that does. Any other service may be a client of the data that the job migrates.
     """
 
     def identify_code(name: str) -> object:
@@ -137,11 +142,21 @@ def _find_backing_services(
             return build.folder, build.dockerfile
         return split_image(specs[name].task.container.image)[0] or name
 
+    def may_be_used(name: str) -> bool:
+        spec = specs[name]
+        is_database = bool(recognize_database(spec.task) or locate_database(spec))
+        return is_database or name in needs[release] or refers_to(specs[release], spec, files)
+
+    job = specs[release].task.container
+    mounted = {*(("secret", x.secret_name) for x in job.secrets), *(("config", x.config_name) for x in job.configs)}
+    files = [each.data for each in file.payloads if each.data and (each.noun, each.name) in mounted]
     app = {name for name in specs if identify_code(name) == identify_code(release)}
     return [
         name
         for name, spec in specs.items()
-        if not isinstance(spec.mode, ReplicatedJob | GlobalJob) and app.isdisjoint((name, *needs[name]))
+        if not isinstance(spec.mode, ReplicatedJob | GlobalJob)
+        and app.isdisjoint((name, *needs[name]))
+        and may_be_used(name)
     ]
 
 

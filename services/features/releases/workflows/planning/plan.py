@@ -108,6 +108,8 @@ class TaskImpact(Value, frozen=True, kw_only=True):
     """The final number of tasks on each node."""
     waiting: tuple[str, ...] = ()
     """The reasons why any tasks that can't be placed on a node would stay pending."""
+    stops_first: bool = False
+    """Whether old tasks stop first despite ``start-first``, as they must on a pinned volume."""
 
     @property
     def affects_tasks(self) -> bool:
@@ -434,7 +436,7 @@ def describe_task_impact(effect: TaskImpact, spec: ServiceSpec | None) -> str:
     if effect.replaced:
         parts.append(
             f"replaces {format_count(effect.replaced, 'task')}"
-            + ("" if spec is None else _format_update_strategy(spec.update))
+            + ("" if spec is None else _format_update_strategy(spec.update, effect))
         )
     if effect.stopped:
         parts.append(f"stops {format_count(effect.stopped, 'task')}")
@@ -450,10 +452,10 @@ def _format_task_impact(effect: TaskImpact, spec: ServiceSpec | None) -> list[st
     return [*lines, *(f"    waits: {why}" for why in effect.waiting)]
 
 
-def _format_update_strategy(update: UpdateConfig) -> str:
+def _format_update_strategy(update: UpdateConfig, effect: TaskImpact) -> str:
     pace = f"{update.parallelism} at a time" if update.parallelism else "all at once"
     first = "start-first" if update.order is UpdateOrder.START_FIRST else "stop-first"
-    return f", {pace}, {first}"
+    return f", {pace}, stop-first (its tasks cannot overlap)" if effect.stops_first else f", {pace}, {first}"
 
 
 def _format_change(difference: FieldDifference, versions: Mapping[str, int]) -> str:

@@ -210,7 +210,7 @@ async def _plan_restore(
         error.add_note(advice)
         raise error
     specs, networks = [], {each.id for each in await context.client.networks.list()}
-    data = RollbackGuard(deployment, existing, f"--to {number} {target.stack}")
+    data = RollbackGuard(deployment, existing, target.stack, number)
     attached = await restore_attachments(context, [*recorded.values()], StackState(target.stack, current, variables))
     for name, spec in zip(recorded, attached, strict=True):
         if any(each.target not in networks for each in spec.task.networks):

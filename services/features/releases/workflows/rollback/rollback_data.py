@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
-from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.records import PlanAction, ReleaseState
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.errors import FailedPrecondition
@@ -35,10 +35,11 @@ _WORKING_STATES = frozenset({TaskState.RUNNING, TaskState.SHUTDOWN})
 
 
 class RollbackGuard:
-    def __init__(self, deployment: Deployment, existing: Sequence[Service], arguments: str) -> None:
+    def __init__(self, deployment: Deployment, existing: Sequence[Service], stack: str, number: int) -> None:
         self._context, self._has_consent = deployment.context, deployment.options.restores_volumes
+        self._stack, self._number = stack, number
         self._existing = {each.name: each for each in existing}
-        self._remedy = f"run `swarmctl stack rollback {RESTORE_FLAG} {arguments}`"
+        self._remedy = f"run `swarmctl stack rollback {RESTORE_FLAG} --to {number} {stack}`"
         self._skipped_changes: list[str] = []
 
     async def keep(self, spec: ServiceSpec) -> ServiceSpec:
@@ -55,30 +56,44 @@ class RollbackGuard:
         return target if self._has_consent else await self._keep_database_image(service, target)
 
     async def _keep_database_image(self, service: Service, spec: ServiceSpec) -> ServiceSpec:
-        """Return a restored spec with a database's current image, because an earlier one may damage converted files.
-
-        If the current image only fails, as when it rejects the files of an earlier major version, the rollback is the fix.
-        If its first task still waits to start, keeping it could cause the conversion.
-        """
-        image = service.spec.task.container.image
+        """Return a restored spec with a database's last working image. An earlier one may damage converted files."""
         if locate_database(service.spec) is None or not may_have_converted_data(spec, service.spec):
             return spec
+        image = service.spec.task.container.image
+        if await self._is_image_unproven(service):
+            image = await self._find_later_working_image(service.name)
+        if not image:
+            return spec
+        self._skipped_changes.append(f"{service.name} would run an earlier image on data that may have been converted")
+        self._context.output.print_to_stderr(
+            f"warning: {service.name} keeps its last working image, which may have converted its data; to restore the "
+            f"earlier one, {self._remedy}"
+        )
+        return replace(spec, task=replace(spec.task, container=replace(spec.task.container, image=image)))
+
+    async def _is_image_unproven(self, service: Service) -> bool:
+        """Return whether no task shows that a service's current image works.
+
+        If it only fails, as when it rejects the files of an earlier major version, the rollback is the fix. If its first
+        task still waits to start, keeping it could cause the conversion.
+        """
         found = await self._context.client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
+        image = service.spec.task.container.image
         versions = {each.version for each in found.specs if each.task.container.image == image}
         states = {each.status.state for each in found.tasks if each.spec_version in versions}
         if states & _FAILED_STATES and not states & _WORKING_STATES:
-            return spec
+            return True
         earlier = {each.status.state for each in found.tasks if each.spec_version not in versions}
         is_first_start_due = bool(states and earlier) or TaskState.RUNNING in earlier
-        if is_first_start_due and all(each < TaskState.STARTING for each in states):
-            return spec
-        change = f"{service.name} would run an earlier image on data that its current one may have converted"
-        self._skipped_changes.append(change)
-        self._context.output.print_to_stderr(
-            f"warning: {service.name} keeps its image, which may have converted its data; to restore the earlier "
-            f"one, {self._remedy}"
-        )
-        return replace(spec, task=replace(spec.task, container=replace(spec.task.container, image=image)))
+        return is_first_start_due and all(each < TaskState.STARTING for each in states)
+
+    async def _find_later_working_image(self, name: str) -> str:
+        """Return a service's image in the last release that succeeded, unless the restored release has that image too."""
+        releases = [each for each in await self._context.client.releases.list(self._stack) if name in each.images]
+        restored = next((each.images[name] for each in releases if each.number == self._number), "")
+        later = (each for each in reversed(releases) if each.number > self._number)
+        image = next((each.images[name] for each in later if each.state is ReleaseState.SUCCEEDED), "")
+        return "" if image == restored else image
 
     def check(self, steps: Sequence[ServiceStep]) -> None:
         """Raise FailedPrecondition if the steps return to earlier data under another name, or restore nothing else."""

@@ -27,6 +27,7 @@ from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, get_status_reason, get_update_reason
 from swarmbus.kit.model.status.progress import Stage
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason, describe_reason
+from swarmbus.kit.model.status.rejection_remedies import suggest_rejection_fix
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_server
 from swarmbus.kit.model.workloads.scaling import get_canary_status
@@ -149,7 +150,13 @@ def _list_task_hints(service: Service, task: Task | None) -> Iterator[str]:
     if code is ReasonCode.IMAGE_UNAVAILABLE:
         yield "check the image's name and tag; a private image needs `swarmctl registry login`"
     else:
-        yield f"run `swarmctl logs {task.id}` for the full output"
+        yield _suggest_next_step(service, task)
+
+
+def _suggest_next_step(service: Service, task: Task) -> str:
+    if task.status.state is TaskState.REJECTED:
+        return str(suggest_rejection_fix(get_status_reason(task.status), service.name))
+    return f"run `swarmctl logs {task.id}` for the full output"
 
 
 async def describe_exit(context: Context, service: Service, task: Task) -> StartupFailed:
@@ -157,7 +164,7 @@ async def describe_exit(context: Context, service: Service, task: Task) -> Start
     lines = await _fetch_log_lines(context, task.id)
     error = StartupFailed(f"{service.name}: failed: {await _describe_task_exit(context, service.name, task, lines)}")
     _add_log_lines(error, service.spec, lines, HintScope())
-    error.add_note(f"  hint: run `swarmctl logs {task.id}` for the full output")
+    error.add_note(f"  hint: {_suggest_next_step(service, task)}")
     return error
 
 

@@ -38,7 +38,7 @@ async def apply_service_step(
         if current is not None and is_same_deployment(step.spec, current.spec):
             return current
         try:
-            return await services.create(step.spec)
+            return await services.create(step.spec, drop_settings=drops_protections)
         except AlreadyExists:
             raise concurrent_change_error(step.name, "created") from None
     if current is None or current.id != step.service_id:

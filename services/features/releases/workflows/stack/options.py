@@ -203,4 +203,5 @@ async def load_stack(
         file = replace(file, outside_paths=outside, shell_variables=tuple(sorted(names)))
     for warning in file.warnings:
         context.output.print_to_stderr(f"warning: {warning}")
-    return replace(file, sources=tuple((Path(name).name, text) for name, text in sources))
+    builds = {name: each.with_secret_files(options.env_files) for name, each in file.builds.items()}
+    return replace(file, builds=builds, sources=tuple((Path(name).name, text) for name, text in sources))
