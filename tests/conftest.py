@@ -17,12 +17,12 @@ from hypothesis.internal.conjecture import providers
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
-from tests import outcomes, scheduling, time_limits
+from tests import crashes, outcomes, scheduling, time_limits
 from tests.costs import CostRecorder, read_costs
 from tests.support.hosts.private_network import private_network
 from tests.support.paths import PACKAGE_CACHE
 from tests.support.seeds import SEED, save_seed
-from tests.tiers import CHANGED, PATHS, RUNS, directory_of, is_selected, needs_system, tier_of
+from tests.tiers import CHANGED, EXPLORE, PATHS, RUNS, directory_of, is_selected, needs_system, tier_of
 
 ISOLATED_DIRECTORIES = ("process", "chaos", "conformance", "container", "smoke")
 NEEDS_ROOT = "needs root or system packages"
@@ -44,7 +44,8 @@ os.environ["SWARMBUS_PACKAGE_CACHE"] = str(PACKAGE_CACHE)
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(time_limits)
     pluginmanager.register(outcomes)
-    parser.addoption("--tier", choices=(*RUNS, CHANGED), help="run only the tests of this tier")
+    pluginmanager.register(crashes)
+    parser.addoption("--tier", choices=RUNS, help="run only the tests of this tier")
     parser.addoption(
         "--with-slow",
         action="append",
@@ -121,7 +122,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     tier = item.config.getoption("--tier")
     if report.failed:
         report.sections.append(("replay", f"TEST_SEED={SEED} PYTHONHASHSEED={SEED} pytest '{item.nodeid}'"))
-        if tier == "explore" and tier_of(item) != "explore":
+        if tier == EXPLORE:
             save_seed(tier_of(item), item.nodeid)
     return report
 

@@ -1,6 +1,6 @@
 """Records the time that each test file takes. The times set the order of a run, and never what CI runs.
 
-``TEST_COSTS=tests/costs.txt make test check test-ci test-rest`` updates the saved times. Don't edit them by hand.
+``TEST_COSTS=tests/costs.txt python -m tests.run TIER`` updates the saved times. Don't edit them by hand.
 """
 
 from __future__ import annotations

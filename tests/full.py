@@ -14,9 +14,13 @@ from pathlib import Path
 from tests.outcomes import FAILED, PASSED, Journal
 from tests.scheduling import ROOT, run_git
 from tests.support.seeds import SEED
+from tests.tiers import TIERS
 
-TARGETS = ("test", "check", "test-ci", "test-rest", "test-servers")
-UNSHARDED_TARGETS = ("test-lowest", "test-conda")
+UNSHARDED_STEPS = {
+    "lint": ("make", "--no-print-directory", "lint"),
+    "lowest": ("tools/test-lowest", sys.prefix),
+    "conda": ("tools/test-conda", sys.prefix),
+}
 JOURNALS = Path(sys.prefix, "test-full")
 
 
@@ -62,10 +66,11 @@ def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     shard = os.environ.get("TEST_SHARD", "")
-    targets = (*TARGETS, *(UNSHARDED_TARGETS if shard.partition("/")[0] in {"", "1"} else ()))
-    for name in ("PYTEST_ADDOPTS", "SWARMBUS_REWRITE_GOLDEN"):  # Like ARGS, they could hide a failure.
+    for name in ("PYTEST_ADDOPTS", "SWARMBUS_REWRITE_GOLDEN"):  # They could hide a failure.
         os.environ.pop(name, None)
-    steps = {target: ("make", "--no-print-directory", target, "ARGS=") for target in targets}
+    steps = {tier: (sys.executable, "-m", "tests.run", tier) for tier in TIERS}
+    if shard.partition("/")[0] in {"", "1"}:
+        steps |= UNSHARDED_STEPS
     has_passed, line = run_steps(steps, ROOT, JOURNALS, shard)
     sys.stdout.write(f"test-full: {line}\n")
     return 0 if has_passed else 1

@@ -13,6 +13,7 @@ from tests.scheduling import run_git, unit_of
 EXPECTED_SKIPS = (
     "needs an official build of Node.js",
     "screenshots were not requested",
+    "the kernel hasn't loaded this file system",
     "the kernel's own tunnel has what it needs",
     "this driver doesn't support exec",
 )

@@ -1,4 +1,4 @@
-"""Runs a test tier and cleans up afterward, also when interrupted: ``python -m tests.run TIER [PYTEST_ARGUMENT...]``.
+"""Runs a test tier and cleans up afterward, also when interrupted: ``python -m tests.run [TIER] [PYTEST_ARGUMENT...]``.
 
 A run has its own temporary directory, and adopts the processes that tests orphan, so it can remove both. As root it also
 has its own PID and mount namespaces, so the kernel removes its mounts and network namespaces.
@@ -23,11 +23,9 @@ from tests.changes import select_and_print
 from tests.costs import used_cpu_s
 from tests.scheduling import file_of, parse_shard
 from tests.support.seeds import FRESH_SEEDS, SEED, saved_seeds
-from tests.tiers import CHANGED, PATHS, RUNS
+from tests.tiers import CHANGED, EXPLORE, NAMED, PATHS, RUNS
 
 ROOT = Path(__file__).parents[1]
-REPLAYED_TIERS = dict.fromkeys(("gate", "ci"), ("integration", "system"))
-"""A run replays the saved seeds of its own tier, and of these."""
 NAMESPACES = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 PRIVATE_DIRECTORIES = ("/run/netns", "/run/swarmbus", "/run/wireguard", "/etc/netns", "/dev/shm")
 INIT = "--init"
@@ -38,9 +36,9 @@ INTERRUPT_GRACE_S = 10
 def main(arguments: list[str]) -> int:
     if arguments[:1] == [INIT]:
         return _init(arguments[1:])
-    if not arguments or arguments[0] not in (*RUNS, CHANGED):
-        sys.exit(f"usage: python -m tests.run {'|'.join(RUNS)}|{CHANGED} [PYTEST_ARGUMENT...]")
-    tier, *options = arguments
+    if not arguments:
+        sys.exit(f"usage: python -m tests.run [{'|'.join(RUNS)}] [PYTEST_ARGUMENT...]")
+    tier, *options = arguments if arguments[0] in RUNS else (NAMED, *arguments)
     try:
         number, count = parse_shard(os.environ.pop("TEST_SHARD", "") or "1/1")
     except ValueError as error:
@@ -56,7 +54,7 @@ def main(arguments: list[str]) -> int:
     if tier == CHANGED and not named:
         causes = select_and_print(os.environ.get("TEST_BASE", "")).selected
         paths, slow = list(causes), [f"--with-slow={file}" for file, cause in causes.items() if file == cause]
-    seed = random.SystemRandom().choice(FRESH_SEEDS) if tier == "explore" and "TEST_SEED" not in os.environ else SEED
+    seed = random.SystemRandom().choice(FRESH_SEEDS) if tier == EXPLORE and "TEST_SEED" not in os.environ else SEED
     _print_line(f"running {tier} with TEST_SEED={seed}")
     started_at = time.monotonic()
     selection = ("--tier", tier, "--shard", f"{number}/{count}", *slow)
@@ -68,7 +66,7 @@ def main(arguments: list[str]) -> int:
     code = _pytest(seed, *selection, "-n", workers, *distribution, "--durations", "10", *options, *paths)
     os.environ.pop("TEST_COSTS", None)
     for saved_tier, saved_seed, test in () if options or number > 1 else saved_seeds():
-        if saved_tier == tier or saved_tier in REPLAYED_TIERS.get(tier, ()) or file_of(test) in paths:
+        if saved_tier == tier or file_of(test) in paths:
             code = _pytest(saved_seed, test) or code
     _print_line(f"{tier} took {time.monotonic() - started_at:.0f} s and {used_cpu_s():.0f} CPU seconds (seed {seed})")
     return code

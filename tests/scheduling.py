@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.tiers import run_of
+from tests.tiers import REAL_PROCESS_DIRECTORIES
 
 ROOT = Path(__file__).parents[1]
 SPLIT_DIRECTORIES = ("tests/property/", "tests/sim/")
@@ -30,7 +30,7 @@ def unit_of(test: str) -> str:
 
 def guess_file_s(file: str) -> float:
     """Return the seconds to expect of a file without a recorded cost."""
-    return UNKNOWN_PROCESS_FILE_S if run_of(file) in {"rest", "servers"} else UNKNOWN_FILE_S
+    return UNKNOWN_PROCESS_FILE_S if Path(file).parts[1] in REAL_PROCESS_DIRECTORIES else UNKNOWN_FILE_S
 
 
 def estimate_units(tests: Sequence[str], file_s: Mapping[str, float]) -> dict[str, float]:

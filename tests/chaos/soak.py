@@ -1,4 +1,4 @@
-"""``make soak``: runs four nodes under load for half an hour, and prints each process's memory growth as a regression
+"""Runs four nodes under load for half an hour, and prints each process's memory growth as a regression
 slope.
 
     python -m tests.chaos.soak [--minutes 30] [--pause 0.05] [--unfilled] [--ports]

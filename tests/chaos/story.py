@@ -35,6 +35,7 @@ RECOVERY_TIMEOUT_S = 60.0
 WRITES_MIN = 10
 """A history with fewer acknowledged writes isn't meaningful."""
 WITHIN_S = 90.0 + 15.0 * ROUNDS
+PROCESSES = ("raft", "dispatcher", "gateway", "ca", "agent")
 
 Fault = Callable[["ChaosRun", SwarmNode], None]
 
@@ -42,8 +43,9 @@ Fault = Callable[["ChaosRun", SwarmNode], None]
 class ChaosRun:
     """One chaos run: user load, rounds of faults, recovery, and verification."""
 
-    def __init__(self, nodes: list[SwarmNode]) -> None:
+    def __init__(self, nodes: list[SwarmNode], pause_s: float = PAUSE_S) -> None:
         self.nodes = nodes
+        self._pause_s = pause_s
         self.rng = random.Random(SEED)
         self.done: Counter[str] = Counter()
         self._clock = SystemClock()
@@ -94,7 +96,7 @@ class ChaosRun:
                 await asyncio.sleep(0.05)
             finally:
                 await connection.close()
-            await asyncio.sleep(rng.expovariate(1 / PAUSE_S))
+            await asyncio.sleep(rng.expovariate(1 / self._pause_s))
 
     async def _settle(self) -> None:
         """Wait until every node responds again. These reads are part of the history."""
@@ -127,10 +129,9 @@ class ChaosRun:
         return ControlConnection(self._bus, node.control_socket, timeout_s=CALL_S, clock=self._clock, ids=SystemIds())
 
 
-def kill_process(chaos_run: ChaosRun, node: SwarmNode) -> None:
+def kill_process(chaos_run: ChaosRun, node: SwarmNode, name: str = "") -> None:
     """Send SIGKILL to any process except the supervisor, which restarts it."""
-    name = chaos_run.rng.choice(("raft", "dispatcher", "gateway", "ca", "agent"))
-    pid = _pid_of(node, name)
+    pid = _pid_of(node, name or chaos_run.rng.choice(PROCESSES))
     if pid:
         node.was_killed = True
         send(pid, signal.SIGKILL)

@@ -16,7 +16,7 @@ from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(150)]
 PORT = 4242
 
 

@@ -15,7 +15,7 @@ from tests.support.nodes.faulty_proxy import FaultyProxy
 from tests.support.nodes.modified_builds import WrongClock
 from tests.support.nodes.swarm import UNSCALED_ELECTIONS, Swarm, SwarmNode
 
-pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
+pytestmark = [pytest.mark.ci, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
 DISK_BYTES = 24 << 20
 OFFSET_MAX_S = 45.0
 

@@ -20,7 +20,7 @@ from tests.support.nodes.swarm import Swarm
 from tests.support.seeds import SEED
 
 REQUESTS = 60
-pytestmark = [pytest.mark.process, pytest.mark.chaos]
+pytestmark = pytest.mark.chaos
 
 
 @pytest.mark.system

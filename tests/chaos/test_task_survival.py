@@ -21,12 +21,12 @@ from tests.support.nodes.task_fleet import TaskFleet
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.chaos]
+pytestmark = pytest.mark.chaos
 
 TASKS = 200
 DAY_S = 86_400.0
 CONTAINERS = int(os.environ.get("CHAOS_CONTAINERS", "16"))
-"""The default is small because an engine starts only a few containers per second. ``make chaos`` uses 200."""
+"""The default is small because an engine starts only a few containers per second."""
 
 
 @pytest.fixture

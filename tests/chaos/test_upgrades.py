@@ -1,4 +1,4 @@
-"""Upgrades a cluster node by node under user load, and downgrades one node.
+"""Upgrades a cluster to a simulated next version, node by node under user load.
 
 Managers, gateways, agents, and taskd run mixed versions.
 """
@@ -25,8 +25,9 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, clean_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
+pytestmark = [pytest.mark.ci, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
 SLEEP = ("sleep", "100000")
+PAUSE_S = 0.2
 
 
 @pytest.fixture
@@ -35,55 +36,37 @@ def swarm(tmp_path: Path) -> Iterator[Swarm]:
         yield swarm
 
 
-def test_rolling_upgrade_and_downgrade_lose_nothing(swarm: Swarm, tmp_path: Path) -> None:
+def test_rolling_upgrade_loses_nothing_and_new_feature_needs_every_manager(swarm: Swarm, tmp_path: Path) -> None:
     nodes = three_managers(swarm)
     # Uncompiled code starts slowly on a busy host, and this test shouldn't mark a slow node as down.
     nodes[0].swarmctl("cluster", "update", "--dispatcher-heartbeat", "20s")
     worker = swarm.join("n4")
     source = next_version(tmp_path / "next")
     with nodes[0].client() as client:
-        client.services.create(service_spec("keeper", command=SLEEP, replicas=8))
+        client.services.create(service_spec("keeper", command=SLEEP, replicas=4))
         client.services.wait("keeper", timeout_s=scaled(30.0))
         client.services.create(changing("first"))
     before = running(nodes[0])
 
     def upgrade(story: ChaosRun, node: SwarmNode) -> None:
-        change(node, source)
-
-    def downgrade(story: ChaosRun, node: SwarmNode) -> None:
-        change(node, ROOT)
-
-    def change(node: SwarmNode, program: Path) -> None:
         node.stop()
-        node.source = program
+        if node is nodes[-1]:  # If the feature were accepted, this manager's store would silently diverge.
+            rejection = r"manager \S+ runs an older version, which does not know .*: upgrade it first"
+            wait_until(lambda: re.search(rejection, use_new_feature(nodes[0], source)), "the feature is rejected")
+        node.source = source
         node.start()
         wait_until(lambda: running(nodes[0]) == before, "the existing tasks are still running and reported")
         with nodes[0].client() as client:
-            client.services.update("changing", lambda _: changing(f"{node.name} runs {program}"))
+            client.services.update("changing", lambda _: changing(f"{node.name} is upgraded"))
             client.services.wait("changing", timeout_s=scaled(40.0))
 
-    ChaosRun(nodes).play_steps([(upgrade, node) for node in (worker, *nodes)] + [(downgrade, nodes[1])])
-    assert [version_of(node) for node in nodes] == [NEXT_VERSION, version_of(nodes[1]), NEXT_VERSION]
-    assert version_of(nodes[1]) != NEXT_VERSION
+    ChaosRun(nodes, PAUSE_S).play_steps((upgrade, node) for node in (worker, *nodes))
+    assert [version_of(node) for node in nodes] == [NEXT_VERSION] * 3
+    wait_until(lambda: use_new_feature(nodes[0], source) == "", "the new feature is accepted")
 
-
-def test_new_feature_requires_all_managers_upgraded_and_blocks_downgrade(swarm: Swarm, tmp_path: Path) -> None:
-    """Otherwise, the older manager's store would silently diverge from the others."""
-    source = next_version(tmp_path / "next")
-    newer = swarm.node("n1")
-    newer.source = source
-    newer.start(wait=False).wait_ready(WITHIN_S)  # the first start has to compile the code
-    older = swarm.join("n2", role="manager")
-    rejection = use_new_feature(newer, source)
-    assert re.search(r"manager \S+ runs an older version, which does not know .*: upgrade it first", rejection), (
-        rejection
-    )
-    older.stop()
-    older.source = source
-    older.start()
-    wait_until(
-        lambda: use_new_feature(newer, source) == "", "the new feature is accepted once every manager supports it"
-    )
+    older = nodes[1]
+    with older.client() as client:
+        wait_until(lambda: "tinted" in {each.name for each in client.services.list(stale=True)}, "it is stored")
     older.stop()
     older.source = ROOT
     older.start(wait=False)
@@ -99,7 +82,6 @@ from msgspec.structs import replace
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.lifecycle.exit_codes import ExitCode
 with BlockingClient(sys.argv[1]) as client:
     try:
         client.services.create(replace(service_spec("tinted", command=("sleep", "100000")), from_the_next_version="used"))

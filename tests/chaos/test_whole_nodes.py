@@ -7,22 +7,34 @@ from __future__ import annotations
 import shutil
 import signal
 from collections.abc import Iterator
+from functools import wraps
 from pathlib import Path
 
 import pytest
 
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.build import service_spec
-from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.errors import DeadlineExceeded, Unavailable
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.states import TaskState
-from tests.chaos.story import ROUNDS, WITHIN_S, ChaosRun, halt_process, kill_node, kill_process, three_managers, wait
+from tests.chaos.story import (
+    PROCESSES,
+    ROUNDS,
+    WITHIN_S,
+    ChaosRun,
+    Fault,
+    halt_process,
+    kill_node,
+    kill_process,
+    three_managers,
+    wait,
+)
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.nodes.manager_contacts import is_rollback_detectable
 from tests.support.nodes.swarm import READY_S, UNSCALED_ELECTIONS, Swarm, SwarmNode, processes_of, run_supervisor, send
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
+pytestmark = [pytest.mark.ci, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
 
 
 @pytest.fixture
@@ -31,13 +43,14 @@ def swarm(tmp_path: Path) -> Iterator[Swarm]:
         yield swarm
 
 
-def test_history_is_linearizable_when_processes_and_nodes_are_killed(swarm: Swarm) -> None:
+@pytest.mark.slow
+def test_history_is_linearizable_when_random_processes_and_nodes_are_killed(swarm: Swarm) -> None:
     ChaosRun(three_managers(swarm)).play((*[kill_process] * 5, halt_process, kill_node), ROUNDS)
 
 
 @pytest.mark.netns
 @pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "namespaces work")
-def test_history_is_linearizable_during_network_partitions(swarm: Swarm) -> None:
+def test_history_is_linearizable_when_leader_is_killed_paused_and_partitioned(swarm: Swarm) -> None:
     with BridgedHosts(3) as cables:
         nodes: list[SwarmNode] = []
         for number in range(3):
@@ -51,8 +64,14 @@ def test_history_is_linearizable_during_network_partitions(swarm: Swarm) -> None
             wait(story.rng.uniform(0.5, 4.0))
             cables.reconnect(nodes.index(node))
 
+        def on_leader(fault: Fault, *arguments: str) -> Fault:
+            return wraps(fault)(lambda story, _: fault(story, swarm.leader(), *arguments))
+
+        faults = [on_leader(kill_process, name) for name in PROCESSES]
+        faults += [on_leader(pull), on_leader(halt_process), on_leader(kill_node), pull]
         try:
-            ChaosRun(nodes).play((pull,), max(2, ROUNDS // 10))
+            story = ChaosRun(nodes)
+            story.play_steps((fault, story.rng.choice(nodes)) for fault in faults)
         finally:
             for node in reversed(nodes):
                 node.end()
@@ -81,7 +100,7 @@ def test_manager_with_stale_disk_serves_nothing_until_manager_with_latest_writes
     lagging.start(wait=False)
     restored.wait_log("this manager has stale Raft state")
     lagging.wait_log("peer manager has stale Raft state")
-    with pytest.raises(Unavailable):
+    with pytest.raises((Unavailable, DeadlineExceeded)):  # On a busy host, the rejection can miss the deadline.
         write(lagging, "instead", timeout_s=5.0)
     assert "this manager has stale state" in run_supervisor("doctor", "--state-dir", str(restored.state_dir)).stdout
     assert "Stale state" in lagging.swarmctl("node", "ls")

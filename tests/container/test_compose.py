@@ -23,7 +23,7 @@ from tests.support.waiting import scaled, wait_until
 ROOT = Path(__file__).parents[2]
 COMMAND_S = 500  # the image build can be slow on a busy host
 JOIN_S = 180.0
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.ci, pytest.mark.docker, pytest.mark.timeout(1200)]
 
 
 def compose_command() -> list[str]:

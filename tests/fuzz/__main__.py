@@ -1,4 +1,4 @@
-"""``make fuzz``: runs each fuzz target in turn for the given time, and prints the number of examples per target.
+"""Runs each fuzz target in turn for the given time, and prints the number of examples per target.
 
 A failing example is minimized and printed with its target. Hypothesis prints how to reproduce it.
 """

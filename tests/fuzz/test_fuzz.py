@@ -1,4 +1,4 @@
-"""Runs a few examples on every fuzz target. Set ``FUZZ_EXAMPLES`` for more, or run ``make fuzz`` for a fixed time."""
+"""Runs a few examples on every fuzz target. Set ``FUZZ_EXAMPLES`` for more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs that lose data. Each names the one test function that must detect it."""
+"""Planted bugs that lose data or report a false success. Each names the one test function that must detect it."""
 
 from __future__ import annotations
 
@@ -157,6 +157,76 @@ DATA_SAFETY = (
         before="not _has_journal(name, names) and ",
         after="",
         units=("tests/shell/images/test_unpacked_cleanup.py::test_cleanup_retains_files_that_finished_task_wrote",),
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "blobs are deleted with the list from before the confirmation",
+        "refresh() or (needs := await self._settle()) is None",
+        "refresh() or await self._settle() is None",
+        "nothing_is_deleted_unless_leader_confirms_list",
+    ),
+    _image_bug(
+        "shell/image_stores.py",
+        "the image of a local task is deleted",
+        "(*listed.current, *self._task_images())",
+        "listed.current",
+        "urgent_cleanup_retains_needed_and_leased_images",
+    ),
+    _bug(
+        "recovery/workflows/recover.py",
+        "restored images can be deleted before their services exist",
+        "held_images=tuple(each.name for each in self._state.images)",
+        "held_images=()",
+        "shell/recovery/test_incomplete_recovery.py::test_restored_images_are_needed_until_recovery_ends",
+    ),
+    _bug(
+        "recovery/workflows/recover.py",
+        "a rehearsal continues the backups of the real cluster",
+        "is_rehearsal=self._request.is_rehearsal,\n                secrets",
+        "is_rehearsal=False,\n                secrets",
+        "shell/recovery/test_incomplete_recovery.py::test_rehearsal_pauses_cluster_and_does_not_continue_backups",
+    ),
+    _bug(
+        "recovery/workflows/recover.py",
+        "a rehearsal is planned as a real recovery",
+        "is_rehearsal=self._request.is_rehearsal,\n            now",
+        "is_rehearsal=False,\n            now",
+        "shell/recovery/test_incomplete_recovery.py::test_rehearsal_pauses_cluster_and_does_not_continue_backups",
+    ),
+    _bug(
+        "recovery/programs/requests.py",
+        "the images of earlier states are pruned",
+        ", *(key for each in labels if each for key in each.images)}",
+        "}",
+        "shell/recovery/test_state_store.py::test_images_are_read_once_and_kept_while_state_needs_them",
+    ),
+    _bug(
+        "recovery/programs/requests.py",
+        "an outage makes a recovery use an older state",
+        "cause = error.message\n                list_snapshots(repository)",
+        "cause = error.message",
+        "shell/recovery/test_state_store.py::test_outage_is_not_reported_as_damaged_state",
+    ),
+    _bug(
+        "releases/workflows/deploying/sharing.py",
+        "sharing restarts a task whose data awaits its volume",
+        "paths(deployment, stack, replaced)",
+        "paths(deployment, stack, ())",
+        "shell/permissions/test_shared_applications.py::test_sharing_restarts_no_task_whose_data_awaits_its_volume",
+    ),
+    _bug(
+        "applications/git/follow/follower.py",
+        "a follower's killed deployment counts as a success",
+        """replace(failure, error=f"the deployment's process exited with code {code}")""",
+        "failure",
+        "shell/applications/test_follow_remote.py::test_killed_deployment_is_reported_as_failure",
+    ),
+    _bug(
+        "applications/cluster_builds/input_digest.py",
+        "a plan misses the change of a file that only the build reads",
+        "(*request.files, *request.build_only_files)",
+        "request.files",
+        "shell/applications/test_dry_run.py::test_dry_run_detects_change_of_file_that_only_build_reads",
     ),
     _bug(
         "databases/programs/archive/restore.py",

@@ -335,6 +335,64 @@ GUARDS = (
         "async with asyncio.Lock():\n            self._unsettled = None",
         "shell/permissions/test_leader_permissions.py",
     ),
+    _guard(
+        "features/recovery/workflows/recover.py",
+        "a recovery of an earlier time reinstates revoked users",
+        "self._newest = newest.objects",
+        "self._newest = self._state.objects",
+        "shell/recovery/test_incomplete_recovery.py::test_recovery_of_earlier_time_has_newest_users",
+    ),
+    # -- builds and followed branches
+    _guard(
+        "features/applications/cluster_builds/coordinator.py",
+        "every user starts a build as an admin",
+        "authorize_build(self._state, user, needs)",
+        "authorize_build(self._state, None, needs)",
+        "shell/permissions/test_build_permissions.py::test_denied_build_stores_nothing",
+    ),
+    _guard(
+        "features/applications/cluster_builds/coordinator.py",
+        "a user's image is stored with the leader's permissions",
+        'self._upload(b"" if user is None else user.public_key,',
+        'self._upload(b"",',
+        "shell/permissions/test_build_permissions.py::test_leader_stores_image_with_permissions_and_stack_of_its_owner",
+    ),
+    _guard(
+        "agent/drivers/process/builds/task.py",
+        "a build reaches the ports of other nodes",
+        'bundle.spec.task.driver_options.get(NODES_OPTION, "").split()',
+        "()",
+        "shell/agent/test_build_network.py::test_build_cannot_reach_published_port_of_another_node",
+    ),
+    _guard(
+        "features/applications/git/commit_deploy.py",
+        "a followed commit's host paths are trusted",
+        "_check_paths(file, is_trusted=pusher is not None)",
+        "_check_paths(file, is_trusted=True)",
+        "shell/permissions/test_commit_deployments.py::test_commit_cannot_read_outside_its_checkout",
+    ),
+    # -- workers behind NAT
+    _guard(
+        "kit/model/networking/sites.py",
+        "a worker with the label relays other sites' packets",
+        "labels and node.role is Role.MANAGER",
+        "labels",
+        "unit/dispatcher/test_site_routing.py::test_worker_cannot_be_relay",
+    ),
+    _guard(
+        "dispatcher/shell/site_detection.py",
+        "a short outage puts an established worker in a site",
+        "count_probe_attempts(node, self._clock.wall())",
+        "count_probe_attempts(node, self._clock.monotonic())",
+        "shell/networks/test_site_detection.py::test_established_worker_gets_no_site_from_short_outage",
+    ),
+    _guard(
+        "dispatcher/shell/site_detection.py",
+        "an expired certificate puts a worker in a site",
+        "return error.verify_code not in _VALIDITY_ERRORS",
+        "return True",
+        "shell/networks/test_site_detection.py::test_certificate_counts_as_unreachable_only_if_it_names_another_node",
+    ),
     # -- host paths in a sandbox
     _guard(
         "agent/drivers/isolation/argument_paths.py",

@@ -352,7 +352,7 @@ PLANTED = (
     _dispatcher(
         "orchestrator/update_progress.py",
         "failures during the monitoring period are ignored",
-        "    return ended_badly and task.status.ran_s <= config.monitor_s",
+        "    return ended_badly and (is_crash or is_early)",
         "    return ended_badly and task.status.ran_s < 0",
     ),
     _dispatcher(
@@ -578,8 +578,8 @@ PLANTED = (
     _gateway(
         "forwarding.py",
         "a non-idempotent call that may have been executed is retried",
-        "    if error.details.maybe_executed and not may_repeat:\n",
-        "    if error.details.maybe_executed and may_repeat:\n",
+        "error.details.maybe_executed and not may_repeat",
+        "error.details.maybe_executed and may_repeat",
     ),
     _gateway(
         "forwarding.py",

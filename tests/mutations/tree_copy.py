@@ -13,6 +13,7 @@ import venv
 from pathlib import Path
 
 from tests.support.paths import PACKAGE_CACHE, ROOT
+from tests.support.third_party.restic_versions import NEWEST as NEWEST_RESTIC
 
 COPIED = ("services", "tests", "docs", "examples", "tools", "pyproject.toml", "CHANGELOG.md", "README.md", "Makefile")
 EXCLUDED = shutil.ignore_patterns("__pycache__", "*.pyc")
@@ -42,5 +43,6 @@ def create_environment(tree: Path) -> None:
         copy = Path(shutil.copy(script, prefix / "bin"))
         copy.write_bytes(script.read_bytes().replace(os.fsencode(sys.prefix), os.fsencode(prefix)))
     # Installed engines contain their own path, so only the downloads are shared.
-    if PACKAGE_CACHE.exists():
-        (prefix / PACKAGE_CACHE.name).symlink_to(PACKAGE_CACHE)
+    for download in (PACKAGE_CACHE, NEWEST_RESTIC.parents[1]):
+        if download.exists():
+            (prefix / download.name).symlink_to(download)

@@ -9,10 +9,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.support.nodes.forked_swarmctl import stop_server
 from tests.support.nodes.swarm import Swarm
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _stop_swarmctl_server() -> Iterator[None]:
+    yield
+    stop_server()
 
 
 @pytest.fixture(scope="module")

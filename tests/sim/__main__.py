@@ -1,4 +1,4 @@
-"""``make sim``: runs new seeds for a fixed time, or replays one seed.
+"""Runs new seeds for a fixed time, or replays one seed.
 
 A failing run is repeated with fewer and fewer faults. The output shows the shortest failing run, with the violated
 invariant, the remaining faults, and the end of the trace.

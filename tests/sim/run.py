@@ -139,7 +139,7 @@ def assert_passed(result: Result) -> None:
 
 def format_next_steps(result: Result) -> str:
     return (
-        f"to replay: make sim SEED={result.seed}\n"
+        f"to replay: python -m tests.sim --seed {result.seed}\n"
         "The seed reproduces this failure only until the code changes. Commit the fix with a scripted test, and add the"
         " bug to tests/mutations/regressions.py."
     )

@@ -90,3 +90,17 @@ def test_deployment_with_check_continues_canary_that_lacked_evidence(flags: str,
         assert await user.cluster.request("GET", "/") == "web:3"
 
     check(scenario)
+
+
+@pytest.mark.parametrize(
+    ("keys", "run_s"), [({}, 12), ({"ports": ["5432:5432"]}, 14), ({"x-verify": {"stable": "40s"}}, 30)]
+)
+def test_canary_with_short_steps_is_not_promoted_before_its_crash_watch_ends(keys: dict[str, Any], run_s: int) -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(web=program(STEPS, keys))
+        output = await user.run(f"service update --env-add V=2 --env-add EXIT_AFTER_S={run_s} shop_web", 1)
+        assert "the canary failed at 50%" in output
+        assert user.list_versions("web").count("1") == 2
+        await user.run("service update --env-add V=3 shop_web")
+
+    check(scenario)

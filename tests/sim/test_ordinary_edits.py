@@ -18,6 +18,8 @@ def test_year_of_ordinary_edits_keeps_rules() -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEED + 1, SEED + YEARS))
+@pytest.mark.slow
+@pytest.mark.explore
 def test_further_year_keeps_rules(seed: int) -> None:
     check_year(*simulate(Year.draw(seed)))
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.sim.test_release_verification import JOB, PORT, User, check, program
+from tests.sim.test_release_verification import JOB, PORT, ROLLBACK, User, check, program
 
 DATA = {"volumes": {"data": None}}
 SLOW_UPDATE = {"deploy": {"replicas": 2, "update_config": {"order": "stop-first", "delay": "15s"}}}
@@ -55,6 +55,44 @@ def test_replicas_added_during_paused_update_get_version_that_still_runs(order: 
         assert user.list_versions("web").count("1") == before + 3
         await user.run("service update --env-add V=3 --env-rm RUN_S shop_web")
         assert user.list_versions("web").count("3") == 5
+
+    check(scenario)
+
+
+CRASH = "--env-add V=2 --env-add RUN_S=1 --env-add EXIT=1"
+OWN_VOLUME = "--mount-add 'type=volume,source=data-{{.Task.Slot}},target=/data'"
+SHARED_VOLUME = "--mount-add type=volume,source=data,target=/data"
+
+
+@pytest.mark.parametrize(
+    ("replicas", "setup", "change", "old_count"),
+    [
+        ((1,), "", CRASH, 2),
+        ((1,), SHARED_VOLUME, CRASH, 2),
+        ((2,), OWN_VOLUME, f"{CRASH} --image scripted:2", 2),
+        ((1,), OWN_VOLUME, f"{CRASH} --image scripted:2", 2),
+        # The new image may have converted the data that the added replicas get.
+        ((1,), SHARED_VOLUME, f"{CRASH} --image scripted:2", 0),
+        ((3, 2), OWN_VOLUME, f"{CRASH} --image scripted:2", 1),
+        # The new version has recovered, and is the only one that runs.
+        ((1,), "", f"{CRASH} --env-add EXITS=1", 0),
+    ],
+)
+def test_replicas_added_during_paused_update_avoid_failing_version(
+    replicas: tuple[int, ...], setup: str, change: str, old_count: int
+) -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(web=program({"deploy": {"update_config": {"delay": "30s"}}}))
+        await user.run(f"service update {setup} --env-add READY=1 shop_web")
+        for count in replicas:
+            await user.run(f"service scale shop_web={count}")
+        await asyncio.sleep(60)
+        await user.run(f"service update {change} shop_web", 1)
+        await asyncio.sleep(90)
+        before = user.list_versions("web").count("1")
+        await user.run(f"service scale --detach shop_web={replicas[-1] + 2}")
+        await asyncio.sleep(20)
+        assert user.list_versions("web").count("1") == before + old_count
 
     check(scenario)
 
@@ -145,13 +183,58 @@ def test_release_that_timed_out_does_not_claim_that_its_services_work() -> None:
     check(scenario)
 
 
-def test_failed_release_job_names_new_services_that_started_before_it() -> None:
+def test_failed_release_job_starts_only_new_services_that_it_may_use() -> None:
     async def scenario(user: User) -> None:
-        job = program(JOB, image="scripted-job", RUN_S=6, EXIT=1)
-        output = await user.deploy("", 1, release=job, web=program(PORT), worker=program(image="scripted-job"))
-        assert "these new services are live: shop_web (port 8080)\n" in output
-        waits = {"depends_on": {"release": {"condition": "service_completed_successfully"}}}
-        await user.deploy("", 1, release=job, api=program(waits))
-        assert not user.list_versions("api")
+        job = program(JOB, image="scripted-job", RUN_S=6, EXIT=1, SEARCH_URL="http://search:9200")
+        others = {"db": database(17), "search": program(), "web": program(PORT), "worker": program()}
+        output = await user.deploy("", 1, file=DATA, release=job, **others)
+        assert "these new services are live: shop_db, shop_search\n" in output
+        assert user.list_versions("web") == user.list_versions("worker") == []
+        assert "if shop_release needs one of shop_web, shop_worker, add that service to its depends_on\n" in output
+
+    check(scenario)
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        ("secrets", "postgres://app:password@pool:6432/app"),
+        ("configs", "web:\n  port: 8080\ndatabase:\n  host: 'pool'\n"),
+        ("secrets", "Server=sql.internal,1433;Database=web"),
+    ],
+)
+def test_release_job_waits_for_service_that_its_file_names(kind: str, text: str) -> None:
+    async def scenario(user: User) -> None:
+        (path := user.cluster.directory / "database").write_text(text)
+        job = program(JOB, {kind: ["database"]}, image="scripted-job", RUN_S=1, EXIT=1)
+        pool = program({"networks": {"default": {"aliases": ["sql.internal"]}}})
+        file = {kind: {"database": {"file": str(path)}}}
+        output = await user.deploy("", 1, file=file, release=job, pool=pool, web=program(PORT))
+        assert "these new services are live: shop_pool\n" in output
+
+    check(scenario)
+
+
+def test_automatic_rollback_to_unverified_version_is_not_reported_as_recovery() -> None:
+    async def scenario(user: User) -> None:
+        await time_out_with_server_error(user)
+        await asyncio.sleep(60)
+        output = await user.deploy(ROLLBACK, 1, web=program(PORT, RUN_S=1, EXIT=1, V=3))
+        assert "shop_web is back at the version of release 2, which was never verified" in output
+        assert "release 3 of shop: failed" in output
+        assert "the previous version of shop runs again" not in output
+        await user.run(output.rpartition("run `swarmctl ")[2].partition("`")[0])
+        assert await user.cluster.request("GET", "/") == "web:1"
+        assert "release 5 of shop: rolled back" in await user.deploy(ROLLBACK, 1, web=program(PORT, RUN_S=1, EXIT=1))
+
+    check(scenario)
+
+
+@pytest.mark.parametrize(("volumes", "order"), [([], "start-first"), (["data:/data"], "stop-first")])
+def test_dry_run_shows_order_that_update_will_have(volumes: list[str], order: str) -> None:
+    async def scenario(user: User) -> None:
+        keys = {"volumes": volumes, "deploy": {"update_config": {"order": "start-first"}}}
+        await user.deploy(file=DATA, web=program(keys))
+        assert f"1 at a time, {order}" in await user.deploy("--dry-run", file=DATA, web=program(keys, V=2))
 
     check(scenario)

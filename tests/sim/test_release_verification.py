@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -78,6 +79,15 @@ def test_slow_starter_is_retried_until_its_deadline() -> None:
         assert "must listen on port 80" in output
         assert "if it needs longer to start" in output
         assert "release 5 of shop: rolled back" in output
+
+    check(scenario)
+
+
+def test_publish_rm_rejects_port_number_that_cluster_chose() -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(web=program({"ports": ["80"]}))
+        number = re.findall(r"\b3\d{4}\b", await user.run("service ls"))[0]
+        assert "use --publish-rm 80" in await user.run(f"service update --publish-rm {number} shop_web", 2)
 
     check(scenario)
 

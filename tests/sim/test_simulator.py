@@ -1,6 +1,6 @@
 """Runs whole clusters under faults: each workload once, new seeds in `make explore`, and a check of determinism.
 
-``SIM_SECONDS`` sets the CPU time for new seeds. `make sim SEED=…` replays a failing seed.
+``SIM_SECONDS`` sets the CPU time for new seeds. ``python -m tests.sim --seed N`` replays a failing seed.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ SCRIPT = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.explore
 @pytest.mark.timeout(SECONDS + SLOW_S)
 def test_new_seeds_satisfy_all_invariants() -> None:
@@ -64,7 +65,7 @@ def test_workload_satisfies_all_invariants(seed: int, actions: tuple[str, ...]) 
 
 
 @pytest.mark.timeout(SLOW_S)
-@pytest.mark.parametrize("seed", [500063, 500065])
+@pytest.mark.parametrize("seed", [500063, pytest.param(500065, marks=pytest.mark.slow)])
 def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     traces = []
     for order in ("1", "2"):

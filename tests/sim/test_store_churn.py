@@ -1,7 +1,7 @@
 """Managers join, leave, crash, move, lose their disks, and return after removal. No acknowledged write is lost, and
 they converge.
 
-``make churn`` simulates a whole day. ``TEST_SEED`` selects another run here.
+``python -m tests.sim.churn`` simulates a whole day. ``TEST_SEED`` selects another run here.
 """
 
 from __future__ import annotations

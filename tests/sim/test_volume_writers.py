@@ -360,6 +360,34 @@ def test_stack_rollback_keeps_version_and_data_of_upgraded_database() -> None:
     check(scenario)
 
 
+@pytest.mark.parametrize(
+    "fault",
+    [{"environment": {"FAULT": "crash"}}, {"deploy": {"placement": {"constraints": ["node.labels.disk==ssd"]}}}],
+)
+def test_stack_rollback_past_failed_upgrade_keeps_last_database_image_that_worked(fault: dict) -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(db=DB | {"image": "postgres:16"})
+        await user.deploy(db=DB)
+        await user.deploy("--timeout 20s", db=DB | {"image": "postgres:18"} | fault, fails=True)
+        await user.run("stack rollback --stable 1s --to 1 s")
+        assert (await user.get("s_db"))["image"].startswith("postgres:17")
+
+    check(scenario)
+
+
+def test_stack_rollback_keeps_image_of_database_that_crashes_after_it_has_worked() -> None:
+    async def scenario(user: User) -> None:
+        await user.deploy(db=DB | {"image": "postgres:16"})
+        await user.deploy(db=DB)
+        await user.run("cluster update --task-history-limit 2")
+        await user.run("service update --detach --env-add FAULT=crash s_db")
+        await asyncio.sleep(45)  # The task that worked leaves the history.
+        await user.run("stack rollback --stable 1s --to 1 s")
+        assert (await user.get("s_db"))["image"].startswith("postgres:17")
+
+    check(scenario)
+
+
 def test_rollback_of_half_moved_replicas_needs_consent() -> None:
     async def scenario(user: User) -> None:
         await user.run(create("db", "old-{{.Task.Slot}}", more="--replicas 2 --update-delay 1h"))

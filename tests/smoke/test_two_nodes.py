@@ -15,8 +15,6 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.swarm import Swarm, command_of, processes_of, run_supervisor
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
-
 
 def test_two_nodes_serve_requests_and_stop_completely(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:

@@ -20,21 +20,20 @@ It's long enough for a busy host, and short enough to expire before pytest's tim
 """
 
 
-def run_async(work: Coroutine[Any, Any, ResultT], *, timeout_s: float = RUN_S) -> ResultT:
-    """Run a coroutine to completion. An unhandled exception in the loop, or a leftover task, fails the test."""
-    unhandled: list[dict[str, Any]] = []
+def run_async(
+    work: Coroutine[Any, Any, ResultT], *, timeout_s: float = RUN_S, loop: asyncio.AbstractEventLoop | None = None
+) -> ResultT:
+    """Run a coroutine to completion. A leftover task fails the test."""
 
     async def guarded() -> ResultT:
-        asyncio.get_running_loop().set_exception_handler(lambda loop, context: unhandled.append(context))
         async with asyncio.timeout(scaled(timeout_s)):
             result = await work
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert not left, f"asyncio tasks are still running: {left}"
         return result
 
-    result = asyncio.run(guarded())
-    assert not unhandled, f"unhandled exceptions in the event loop: {unhandled}"
-    return result
+    with asyncio.Runner(loop_factory=None if loop is None else lambda: loop) as runner:
+        return runner.run(guarded())
 
 
 @asynccontextmanager

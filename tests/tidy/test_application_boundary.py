@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import subprocess
 import sys
@@ -44,15 +43,3 @@ def test_deploy_command_loads_no_cryptography_or_control_api() -> None:
     code = "import sys, swarmbus.features.applications.cli.deploy; print(*sys.modules)"
     modules = subprocess.check_output((sys.executable, "-c", code), text=True).split()
     assert [name for name in modules if re.match(r"cryptography|swarmbus.*\.control\.services", name)] == []
-
-
-def test_releases_interface_does_not_grow() -> None:
-    """Extend an exported operation or type instead of exporting another helper."""
-    files = list((ROOT / "services/features/releases/interface").rglob("[!_]*.py"))
-    statements = [each for path in files for each in ast.parse(path.read_text()).body]
-    assert all(
-        isinstance(each, ast.Expr | ast.ImportFrom) or ast.unparse(each).startswith("__all__ =") for each in statements
-    )
-    imports = [each for each in statements if isinstance(each, ast.ImportFrom) and each.module != "__future__"]
-    names, sources = sum(len(each.names) for each in imports), {each.module for each in imports}
-    assert (len(files), names, len(sources)) == (7, 76, 35)

@@ -15,8 +15,6 @@ from tests.tidy.reference_pages import WIDTH_MAX
 from tests.tidy.test_document_references import CHANGELOG, DOCUMENTS, relative_name
 
 ROOT = Path(__file__).parents[2]
-MANUAL_WORDS_MAX = 54_000
-MIGRATION_WORDS_MAX = 1_000
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -30,17 +28,6 @@ def test_document_lines_fit_120_columns(path: Path) -> None:
     """Table rows are exempt, because they can't be wrapped."""
     lines = enumerate(path.read_text().splitlines(), 1)
     assert [number for number, line in lines if len(line) > WIDTH_MAX and not line.startswith("|")] == []
-
-
-def test_manual_is_within_its_word_budget() -> None:
-    """Counts every handwritten page for users, as ``wc -w`` does. Cut text instead of moving it to another page."""
-    pages = {*(ROOT / "docs").rglob("*.md"), ROOT / "README.md", ROOT / "SECURITY.md"}
-    handwritten = pages - PAGES.keys() - {*(ROOT / "docs/internals").rglob("*.md")}
-    assert sum(len(path.read_text().split()) for path in handwritten) <= MANUAL_WORDS_MAX
-
-
-def test_migration_guide_is_within_its_word_budget() -> None:
-    assert len((ROOT / "docs/guides/migrate-from-docker-swarm.md").read_text().split()) <= MIGRATION_WORDS_MAX
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=relative_name)

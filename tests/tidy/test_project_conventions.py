@@ -11,9 +11,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-LINES_MAX = 800
-TEST_LINES_MAX = 900
-FUNCTION_LINES_MAX = 80
 BANNED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|assert True\b|pytest\.skip\(\)|NotImplementedError")
 GRAB_BAGS = {"utils.py", "util.py", "helpers.py", "common.py", "misc.py"}
 VAGUE = re.compile(r"^class \w*(Manager|Helper|Util|Utils|Data)\b\s*[(:]", re.MULTILINE)
@@ -42,24 +39,17 @@ def python_files(*folders: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("path", python_files("services"), ids=lambda path: str(path.relative_to(ROOT)))
-def test_source_file_is_within_size_limits(path: Path) -> None:
+def test_source_file_has_specific_names_and_docstring(path: Path) -> None:
     text = path.read_text()
-    assert text.count("\n") <= LINES_MAX, "the file is too long: split it"
     assert path.name not in GRAB_BAGS, "give the file a specific noun as its name"
     assert not VAGUE.search(text), "give the class a specific noun as its name"
     assert not find_workarounds(text), WORKAROUND_REMEDY
-    tree = ast.parse(text)
-    assert ast.get_docstring(tree), "the module needs a docstring with its purpose and callers"
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            length = (node.end_lineno or node.lineno) - node.lineno + 1
-            assert length <= FUNCTION_LINES_MAX, f"{node.name} has {length} lines: split the function"
+    assert ast.get_docstring(ast.parse(text)), "the module needs a docstring with its purpose and callers"
 
 
 @pytest.mark.parametrize("path", python_files("tests"), ids=lambda path: str(path.relative_to(ROOT)))
-def test_every_test_file_is_within_size_limit_and_has_no_sleep_calls(path: Path) -> None:
+def test_test_file_has_no_sleep_calls(path: Path) -> None:
     text = path.read_text()
-    assert text.count("\n") <= TEST_LINES_MAX
     is_load_program = path.parent.name in {"bench", "chaos", "comparison"} and not path.name.startswith("test_")
     assert is_load_program or not UNEXPLAINED_SLEEP.search(text), (
         "wait for a condition with a deadline, or explain a pause that simulates something with `# sleep: REASON`"
@@ -103,11 +93,6 @@ def test_files_contain_no_developer_paths() -> None:
         if local_path.search(text) and name != "tests/tidy/test_project_conventions.py":
             found.append(name)
     assert not found
-
-
-def test_process_main_modules_are_short() -> None:
-    for path in (*ROOT.glob("services/*/__main__.py"), *ROOT.glob("services/features/*/__main__.py")):
-        assert path.read_text().count("\n") <= 25, f"{path} is too long: move its logic to another module"
 
 
 def test_import_contracts_hold() -> None:

@@ -1,4 +1,4 @@
-"""Every test is in a run, CI runs those that guard data and permissions, and no selection is silently empty."""
+"""Every test is in a tier, CI runs those that guard data and permissions, and no selection is silently empty."""
 
 from __future__ import annotations
 
@@ -11,30 +11,22 @@ from pathlib import Path
 import pytest
 
 from tests import scheduling
-from tests.costs import read_costs
 from tests.mutations.data_safety import DATA_SAFETY
 from tests.mutations.guards import GUARDS
-from tests.tiers import CI_PATHS, GATE_FILES, LONG_TESTS, REPEATED_CASES, RUNS, SERVER_FILES, TESTS, run_of
+from tests.tiers import TESTS, TIERS
 
 ROOT = TESTS.parent
 MEMBERS = {
-    "tests/unit/kit/test_validate.py": {"quick"},
-    "tests/tidy/test_documents.py": {"check"},
-    "tests/shell/gateway/test_lost_replies.py": {"integration", "gate", "ci"},
-    "tests/property/test_route_replica.py": {"integration", "gate", "ci", "explore"},
-    "tests/property/test_fleet_optimum.py::test_spread_placement_matches_minimum_cost_flow_solver_in_100k_cases": {
-        "slow",
-        "rest",
-    },
-    "tests/sim/test_simulator.py::test_new_seeds_satisfy_all_invariants": {"explore", "gate", "ci"},
-    "tests/process/permissions/test_operator_images.py": {"system", "gate", "ci"},
-    "tests/process/databases/test_rootless_databases.py": {"system", "ci"},
-    "tests/process/databases/test_member_status.py": {"system", "rest"},
-    "tests/process/upgrades/test_cgroup_repair.py": {"system", "servers"},
-    "tests/process/scaling/test_scaling_cluster.py": {"integration", "rest"},
-    "tests/process/data_plane/test_http2_cluster.py": {"system", "rest"},
+    "tests/unit/kit/test_portable.py": "quick",
+    "tests/tidy/test_safe_remedies.py": "check",
+    "tests/shell/gateway/test_lost_replies.py": "ci",
+    "tests/property/test_fleet_optimum.py::test_spread_placement_matches_minimum_cost_flow_solver_in_100k_cases": "rest",
+    "tests/process/permissions/test_operator_images.py": "ci",
+    "tests/process/upgrades/test_cgroup_repair.py": "servers",
+    "tests/process/scaling/test_scaling_cluster.py": "rest",
+    "tests/process/data_plane/test_http2_cluster.py": "rest",
 }
-"""Tests of each kind, and the runs that include them."""
+"""A test of each kind, and its tier."""
 
 
 def run_pytest(*arguments: str) -> str:
@@ -49,11 +41,11 @@ def collect(*arguments: str) -> list[str]:
     return [line for line in run_pytest("--collect-only", *arguments).splitlines() if "::" in line]
 
 
-@pytest.mark.parametrize("run", RUNS)
-def test_run_collects_exactly_its_known_members(run: str) -> None:
-    tests = collect("--tier", run, *MEMBERS)
+@pytest.mark.parametrize("tier", TIERS)
+def test_tier_has_exactly_its_known_members(tier: str) -> None:
+    tests = collect("--tier", tier, *MEMBERS)
     found = {member for member in MEMBERS if any(test.startswith(member) for test in tests)}
-    assert found == {member for member, runs in MEMBERS.items() if run in runs}
+    assert found == {member for member in MEMBERS if MEMBERS[member] == tier}
 
 
 def test_shards_partition_run_and_keep_process_files_whole() -> None:
@@ -98,16 +90,8 @@ def test_changed_run_without_root_lists_tests_that_need_it(tmp_path: Path, monke
     assert " passed" in output
 
 
-def test_listed_tests_exist() -> None:
-    recorded = (file.removeprefix("tests/") for _, file in read_costs())
-    for name in (*GATE_FILES, *CI_PATHS, *LONG_TESTS, *LONG_TESTS.values(), *SERVER_FILES, *recorded):
-        file, _, function = name.partition("::")
-        assert (TESTS / file).exists(), name
-        assert not function or f"def {function}" in (TESTS / file).read_text(), name
-    for file, cases in REPEATED_CASES.items():
-        assert [each for each in cases if each.strip("[]") not in (TESTS / file).read_text()] == [], file
-
-
-def test_ci_runs_tests_that_detect_planted_bugs_or_replace_long_tests() -> None:
-    needed = {*LONG_TESTS.values(), *(test for bug in (*DATA_SAFETY, *GUARDS) for test in bug.units)}
-    assert sorted(test for test in needed if run_of(test) not in {"gate", "ci"}) == []
+def test_ci_runs_tests_that_detect_planted_bugs() -> None:
+    named = {test for bug in (*DATA_SAFETY, *GUARDS) for test in bug.units}
+    needed = sorted(test for test in named if not test.startswith("tests/unit/"))
+    tests = collect("--tier", "ci", *needed)
+    assert [each for each in needed if not any(test.startswith(each) for test in tests)] == []

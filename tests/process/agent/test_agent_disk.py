@@ -15,7 +15,7 @@ from tests.support.hosts.small_disk import SmallDisk, is_possible
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not is_possible(), reason="mounting a small disk needs root")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(not is_possible(), reason="mounting a small disk needs root")]
 DISK_BYTES = 4 << 20
 
 

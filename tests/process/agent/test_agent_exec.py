@@ -11,8 +11,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import pytest
-
 from swarmbus.kit.messages.exec import Attach, ForwardPort, Measure, ReadFiles, RunCommand, TerminalSize, WriteFiles
 from swarmbus.kit.model.specs import ContainerSpec, EndpointSpec, PortConfig
 from swarmbus.kit.model.states import LogStream, TaskState
@@ -21,7 +19,6 @@ from tests.support.fakes.scripted_dispatcher import ScriptedDispatcher, make_spe
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
 ONE = task_id(1)
 SERVER = """
 import os, socket

@@ -37,7 +37,6 @@ from tests.support.oracles.task_usage import (
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.process
 ONE = task_id(1)
 
 
@@ -77,6 +76,7 @@ def test_cgroups_of_unrelated_process_are_not_attributed_to_container() -> None:
     assert find_container_cgroups("f" * 64, 0) is None
 
 
+@pytest.mark.crashes("KeyError: 'bug'")
 def test_hanging_or_crashing_stats_method_does_not_affect_other_tasks() -> None:
     async def crash() -> Stats:
         raise KeyError("bug")

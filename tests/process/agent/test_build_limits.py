@@ -18,7 +18,7 @@ from tests.support.nodes.build_cluster import BuildCluster, build_cluster, enter
 from tests.support.nodes.swarm import run_swarmctl
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
 PORT = 8099
 SERVER = """
@@ -149,6 +149,7 @@ def test_build_yields_cpu_to_services(cluster: BuildCluster) -> None:
         assert build_s < service_s / 4
 
 
+@pytest.mark.ci
 def test_build_reaches_only_registries(cluster: BuildCluster) -> None:
     with enter_host(cluster.hosts, 0) as host:
         mirror, private = host.map(socket.create_server, (("", 7001), ("", 7002)))

@@ -13,7 +13,7 @@ from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.third_party.docker_engine import BUSYBOX
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.vm, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(600)]
 
 BUILD = (
     "swarmctl service create -q --name build --driver process --isolation confined --network builders "

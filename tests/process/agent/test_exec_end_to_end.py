@@ -27,7 +27,6 @@ from tests.support.paths import ROOT
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
 WAIT_S = 30.0
 SERVER = """
 import os, socket

@@ -15,7 +15,6 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(180),
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
 ]

@@ -21,7 +21,7 @@ from tests.support.components.taskd_cleanup import stop_all
 from tests.support.nodes.swarm import Swarm, SwarmNode, command_of, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 FOREVER = "while :; do sleep 1; done"
 SHOW = "printf %s \"$URL\" | od -An -tx1 | tr -d ' \\n'; echo"
 SECRET_DATA = b'hunter2 it\'s "$HOME" \xff`id`'

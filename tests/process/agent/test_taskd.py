@@ -22,7 +22,6 @@ from tests.support.components.taskd_harness import TaskdHarness, ended, is_alive
 from tests.support.hosts.small_disk import SmallDisk
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 FOREVER = "while :; do sleep 1; done"
 

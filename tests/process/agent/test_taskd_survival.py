@@ -27,7 +27,7 @@ from swarmbus.kit.errors import NotFound
 from tests.support.components.taskd_harness import TaskdHarness, is_alive, reaping_orphans, run
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 FOREVER = "while :; do sleep 1; done"
 TASKS = 20
 LINES = 40

@@ -24,7 +24,6 @@ FOREVER = "while :; do sleep 1; done"
 INTERPRETER = interpreter_for(UNPRIVILEGED_UID) if os.geteuid() == 0 else ""
 readable_by_all = all(parent.stat().st_mode & 0o005 == 0o005 for parent in Path(__file__).resolve().parents)
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root"),
     pytest.mark.skipif(not readable_by_all, reason="another user cannot read the sources here"),
     pytest.mark.skipif(not INTERPRETER, reason="other users cannot run Python on this host"),

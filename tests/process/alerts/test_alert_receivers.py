@@ -26,7 +26,7 @@ from tests.support.running import run_async
 from tests.support.third_party.servers import fetch_text, running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 HOST = "127.0.0.1"
 WEB = ("service", "create", "--name", "web", "--driver", "process", "--restart-delay", "1s", "--detach")

@@ -32,7 +32,7 @@ from tests.support.nodes.swarm import CLOCK, Swarm, SwarmNode, send
 from tests.support.nodes.timers import SHORT_ALERT_CHECK
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 @contextmanager

@@ -18,7 +18,6 @@ from tests.support.third_party import docker_engine
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]

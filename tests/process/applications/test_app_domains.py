@@ -18,7 +18,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party.pebble import Pebble, pebble
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(400)]
 SERVER = """
 import http.server, os
 class Handler(http.server.BaseHTTPRequestHandler):

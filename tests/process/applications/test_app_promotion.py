@@ -13,7 +13,6 @@ from tests.support.nodes.swarm import Swarm, clean_environment
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(480),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]

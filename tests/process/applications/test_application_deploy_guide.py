@@ -10,6 +10,7 @@ import json
 import re
 import shutil
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -32,12 +33,14 @@ from tests.support.third_party import language_runtimes
 from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.third_party.minio import CREDENTIALS, run_minio
 from tests.support.third_party.pebble import pebble
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 
 GUIDE = ROOT / "docs/get-started/deploy-from-source.md"
 HEROKU_GUIDE = ROOT / "docs/guides/migrate-from-heroku.md"
 LAPTOP, FIRST, SECOND = range(3)
+VISIT = "curl -sS https://shop.example.org"
 HEROKU_CLI = """heroku() {
     case $1 in config) cat ~/config.json ;; pg:backups:download) cp ~/b001 "$3" ;; esac
 }"""
@@ -153,14 +156,32 @@ def dump_heroku_database() -> bytes:
     return result.stdout
 
 
+@pytest.mark.ci
 def test_first_guide_recovers_pushed_application_on_new_server(reader: Reader) -> None:
     shutil.copytree(ROOT / "examples/todo", reader.home / "examples/todo")
     reader.export(language_runtimes.build_offline_environment(reader.home))
-    _, *steps, recovery = read_steps(GUIDE)
+    _, *steps, backups, recovery = read_steps(GUIDE)
     for step in steps:
         reader.follow(step)
+
+    code, output = reader.shell.run("echo 'import oss' >> app.py && git commit -am Typo && git push swarmbus main")
+    assert (code, "No module named 'oss'" in output, "rolled back" in output) == (1, True, True), output
+    assert reader.run(f"git reset -q --hard HEAD~ && {VISIT}").strip() == "1. Buy oat milk"
+
+    reader.follow(backups)
+    reader.run(f"{VISIT} -d 'Buy bread'")
+    written_at = time.time()
+
+    def is_row_uploaded() -> bool:
+        time.sleep(8)  # sleep: polling interval, because each poll costs a process and an ssh connection
+        items = json.loads(reader.run("swarmctl backup status --json 2>/dev/null"))["items"]
+        return any(each["name"] == "shop_db" and each["as_of"] > written_at for each in items)
+
+    wait_until(is_row_uploaded, "the row that is newer than the first copy is uploaded", 120)
     reader.lose_server()
     reader.follow(recovery)
+    titles = re.findall(r"\d\. (.*)", reader.run(f"{VISIT} -d 'Buy tea'"))
+    assert titles == ["BUY OAT MILK", "BUY BREAD", "BUY TEA"]
 
 
 @pytest.mark.skipif(shutil.which("jq") is None, reason="jq is not installed")

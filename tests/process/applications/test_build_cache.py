@@ -13,7 +13,7 @@ from tests.support.inputs.source_apps import write_files
 from tests.support.nodes.build_cluster import build_cluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 OUTPUT_BYTES = 4 << 20
 PACKAGE = {"name": "shop", "dependencies": {"ms": "2.1.3"}}
 FILES = {

@@ -23,7 +23,7 @@ from tests.support.nodes.swarm import SWARMCTL
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1200)]
 ARM_MAC = '\nimport platform\nplatform.system, platform.machine = lambda: "Darwin", lambda: "arm64"\n'
 STACK = """
 services:

@@ -19,7 +19,6 @@ from tests.support.hosts.netns import unavailable_reason
 from tests.support.nodes.swarm import SwarmNode, clean_environment
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]

@@ -19,7 +19,6 @@ from tests.support.third_party.docker_engine import IMAGE, docker_engine, missin
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]

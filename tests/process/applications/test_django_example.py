@@ -20,7 +20,7 @@ from tests.support.running import run_async
 from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.third_party.python_trees import INTERPRETER, NATIVE_ARCH, full_version
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 WHEELS = Path(sys.prefix) / "django-wheels"
 COMMANDS = """
 ```sh

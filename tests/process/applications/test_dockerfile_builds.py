@@ -27,7 +27,6 @@ from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.process,
     pytest.mark.timeout(400),
     pytest.mark.skipif(bool(missing()) or not BUILDAH.exists(), reason=missing() or "run `make test-deps` for buildah"),
 ]

@@ -30,7 +30,7 @@ from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.third_party.gitea import CERTIFICATE, PASSWORD, USER, Gitea, run_gitea
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.timeout(1200)]
 
 HOOKS = "hooks.example.org"
 STACK = """

@@ -17,7 +17,7 @@ from tests.support.inputs.git_repositories import Repository
 from tests.support.nodes.build_cluster import BuildCluster, build_cluster
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 PUSH = "git push swarmbus main"
 PROCFILE = "web: swarmctl static .\n"
 IDLE = "services: {web: {x-driver: process, command: 'true', deploy: {replicas: 0}}}\n"

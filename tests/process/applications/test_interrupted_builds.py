@@ -19,7 +19,7 @@ from tests.support.nodes.build_cluster import BuildCluster, build_cluster
 from tests.support.nodes.swarm import clean_environment
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(400)]
 
 SLEEP = f"sleep 9{os.getpid()}"
 ENDLESS = f"echo step $((40 + 2)); {SLEEP}"

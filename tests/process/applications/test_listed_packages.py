@@ -13,7 +13,7 @@ from tests.support.inputs.git_repositories import Repository
 from tests.support.nodes.build_cluster import BuildCluster, build_cluster
 from tests.support.nodes.database_cluster import DatabaseCluster
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 PUSH = "git push -o stable=0s swarmbus main"
 RUBY = {
     "Gemfile": 'gem "greeter"',

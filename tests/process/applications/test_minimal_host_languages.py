@@ -20,7 +20,6 @@ from tests.support.third_party import language_runtimes
 
 MISSING = minimal_root.MISSING or language_runtimes.MISSING or unavailable_reason() or ""
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.system,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(MISSING), reason=MISSING),

@@ -24,7 +24,6 @@ from tests.support.third_party.python_trees import (
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
     pytest.mark.skipif(

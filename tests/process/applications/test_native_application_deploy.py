@@ -20,7 +20,6 @@ from tests.support.third_party.python_trees import INTERPRETER, uv_environment, 
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]

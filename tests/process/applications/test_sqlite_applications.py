@@ -17,7 +17,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]
@@ -32,7 +32,10 @@ print(*(text for (text,) in connection.execute("select text from notes")))
 FIX = "swarmctl env set shop PERSISTENT_PATHS=notes.db && swarmctl deploy"
 
 
-@pytest.mark.parametrize("isolation", ["process", "none", "confined"])
+@pytest.mark.parametrize(
+    "isolation",
+    ["process", pytest.param("none", marks=pytest.mark.slow), pytest.param("confined", marks=pytest.mark.slow)],
+)
 def test_sqlite_database_is_reported_and_then_kept(tmp_path: Path, isolation: str) -> None:
     (directory := tmp_path / "shop").mkdir()
     (directory / "add").write_text(f"#!/usr/bin/python3\n{ADD}")

@@ -27,7 +27,7 @@ from tests.support.third_party.pebble import Pebble, pebble
 from tests.support.third_party.python_trees import INTERPRETER, NATIVE_ARCH, full_version
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.timeout(1200)]
 SITE = "blog.example.org"
 LAPTOP = 1
 ROUTINE_LINES_MAX = 6

@@ -16,7 +16,6 @@ from tests.support.third_party.docker_engine import IMAGE, docker_engine, missin
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(400),
     pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
 ]
@@ -102,6 +101,7 @@ def test_database_survives_drain_and_uploads_of_both_nodes_are_restored(tmp_path
         assert run("cat a.db") == ROW
 
 
+@pytest.mark.ci
 def test_next_task_starts_with_database_and_uploads_are_restored(tmp_path: Path) -> None:
     (directory := tmp_path / "shop").mkdir()
     (directory / "version").write_text("one")

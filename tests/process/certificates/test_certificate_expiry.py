@@ -17,7 +17,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.timeout(150)
 LIFE_S = scaled(8.0)
 CLOCK = SystemClock()
 

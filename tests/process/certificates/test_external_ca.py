@@ -22,7 +22,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.timeout(150)
 
 
 @pytest.fixture

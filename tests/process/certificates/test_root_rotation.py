@@ -18,7 +18,7 @@ from tests.support.fakes.pki import Authority
 from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 ROTATION_TIMEOUT_S = 60.0
 
 

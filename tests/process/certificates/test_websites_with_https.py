@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 from tests.support.third_party.pebble import Pebble, pebble
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 PAGE = ROOT / "docs" / "guides" / "https.md"
 AUTHORITY = r"https://acme[\w.-]*/directory"

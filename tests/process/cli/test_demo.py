@@ -14,7 +14,7 @@ import pytest
 from swarmbus.cli.demo.__main__ import ADDRESSES
 from tests.support.nodes.swarm import clean_environment, processes_of
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_demo_succeeds_and_leaves_no_process_port_or_file() -> None:

@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 ROOT_HOME, USER_HOME = Path("/root"), Path("/home", USER)
 MISSING = minimal_root.MISSING or language_runtimes.MISSING
-pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(MISSING), reason=MISSING), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(bool(MISSING), reason=MISSING), pytest.mark.timeout(400)]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING)]
+pytestmark = [pytest.mark.skipif(MISSING != "", reason=MISSING)]
 
 
 @pytest.mark.timeout(300)

@@ -18,7 +18,7 @@ from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.third_party.language_runtimes import MISSING, build_offline_environment
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 TUTORIAL = ROOT / "docs" / "get-started" / "quickstart.md"
 GUIDES = ROOT / "docs" / "guides"
 FROM_CI = GUIDES / "ci-cd.md"

@@ -12,7 +12,7 @@ from swarmbus.kit.model.states import NodeState, TaskState
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 def runs_on(client: BlockingClient, node_id: str) -> bool:

@@ -14,8 +14,6 @@ from swarmbus.kit.model.states import NodeState, Role
 from tests.support.nodes.swarm import Swarm, SwarmNode, processes_of, run_supervisor
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
-
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Iterator[Swarm]:

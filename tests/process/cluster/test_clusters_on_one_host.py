@@ -15,7 +15,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.third_party.servers import fetch_text
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 def publish(node: SwarmNode, port: int) -> None:

@@ -36,7 +36,7 @@ from tests.support.nodes.recovery_guide import (
 from tests.support.nodes.swarm import SwarmNode, command_of, processes_of, run_supervisor, send, wait_for_autolock
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 needs_packages = pytest.mark.skipif(
     not (POSTGRES_BIN and shutil.which("restic") and shutil.which("bwrap")),
     reason="needs PostgreSQL, restic, and bubblewrap",
@@ -491,6 +491,7 @@ def recover_and_rotate_unlock_key(admin: Admin) -> None:
 
 
 @needs_packages
+@pytest.mark.crashes("ZeroDivisionError")
 def test_recovery_guide_handles_safe_mode_missing_directory_and_leaks(tmp_path: Path) -> None:
     with follow_guide(tmp_path, REPAIR_SECTIONS) as admin:
         manager = admin.create_cluster("n1", copy_with_bugs(tmp_path / "bugs"))

@@ -21,7 +21,7 @@ from tests.support.nodes.swarm import SHORT_HEARTBEAT_S, SWARMCTL, clean_environ
 from tests.support.nodes.timers import SHORT_ALERT_CHECK, write_timers
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 ALERT_AFTER_S = 12 * SHORT_HEARTBEAT_S
 """The defaults have the same ratio, which decides whether the alert waits for the root cause."""
 TIMERS = {**SHORT_ALERT_CHECK, "swarmbus.features.alerts.core.notifications:GAP_S": ALERT_AFTER_S}

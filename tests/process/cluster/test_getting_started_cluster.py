@@ -29,7 +29,6 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.third_party.servers import fetch_text
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
 WEB = ("python3", "-m", "http.server", "{{.Task.Port}}")
 MANAGER_PROCESSES = ("ca", "raft", "dispatcher", "gateway", "agent")
 WORKER_PROCESSES = ("gateway", "agent")

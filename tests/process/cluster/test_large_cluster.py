@@ -13,7 +13,7 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 NODES = 400
 STREAMS_PER_NODE = 4

@@ -6,7 +6,6 @@ The node's tasks move first, it is removed from the node list, and only named vo
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,13 +17,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, processes_of, run_superv
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
-
-
-@pytest.fixture
-def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    with Swarm(tmp_path) as swarm:
-        yield swarm
+pytestmark = pytest.mark.ci
 
 
 def leave(node: SwarmNode, *extra_args: str, code: int = 0) -> str:
@@ -78,7 +71,7 @@ def test_worker_leaves_cluster_after_draining_and_last_manager_needs_force_to_le
     wait_until(lambda: not processes_of(first.state_dir), "the node's tasks have exited")
 
 
-def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
+def test_managers_leave_one_by_one_and_locked_one_needs_its_key(swarm: Swarm) -> None:
     first = swarm.start("n1")
     others = [swarm.join(name, role="manager") for name in ("n2", "n3")]
     gone = first.status().node_id
@@ -95,18 +88,18 @@ def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
     wait_until(lambda: len(running(others[0])) == 3, "the node's tasks run on other nodes")
     assert gone not in {task.node_id for task in running(others[1])}
     assert "has left the cluster" in leave(others[0])
-    assert "this is the last manager" in leave(others[1], code=ExitCode.LOCKED)
+    last = others[1]
+    assert "this is the last manager" in leave(last, code=ExitCode.LOCKED)
+
+    last.swarmctl("cluster", "update", "--autolock", "true")
+    wait_for_autolock(last.state_dir)
+    key = last.swarmctl("cluster", "unlock-key").strip()
+    assert "provide it with --unlock-key" in leave(last, "--force", code=ExitCode.LOCKED)
+    assert "has left the cluster" in leave(last, "--force", "--unlock-key", key)
+    assert last.wait_exit() == 0
 
 
-def test_autolocked_manager_needs_unlock_key_to_leave_cluster(swarm: Swarm) -> None:
-    first = swarm.start("n1", "--autolock")
-    wait_for_autolock(first.state_dir)
-    key = first.swarmctl("cluster", "unlock-key").strip()
-    assert "provide it with --unlock-key" in leave(first, "--force", code=ExitCode.LOCKED)
-    assert "has left the cluster" in leave(first, "--force", "--unlock-key", key)
-    assert first.wait_exit() == 0
-
-
+@pytest.mark.slow
 def test_tasks_get_stop_signal_and_grace_period_when_node_shuts_down_with_its_tasks(
     swarm: Swarm, tmp_path: Path
 ) -> None:
@@ -124,6 +117,7 @@ def test_tasks_get_stop_signal_and_grace_period_when_node_shuts_down_with_its_ta
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started")
+@pytest.mark.slow
 def test_supervisor_down_stops_containers_on_docker_engine_from_node_settings_or_flag(swarm: Swarm) -> None:
     with docker_engine() as engine:
         address = ("--engine-addr", f"unix://{engine.socket}")

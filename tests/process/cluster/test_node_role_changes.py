@@ -23,7 +23,6 @@ from swarmbus.kit.model.states import NodeState, Role, TaskState
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_supervisor, run_swarmctl
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
 SLEEP = ("sleep", "100000")
 
 
@@ -198,6 +197,7 @@ def test_manager_demoted_while_down_becomes_worker_on_return(cluster: RoleCluste
     victim.start()
     wait_until(lambda: cluster.is_worker(victim.name), "the demoted node is a worker")
     wait_until(lambda: victim.name in cluster.ready(), "the demoted node is ready")
+    assert not any(victim.state_dir.glob("raft.old*"))
     cluster.set_managers("n1")
 
 
@@ -244,7 +244,7 @@ def test_removed_node_is_rejected_immediately_and_exits_with_reason(cluster: Rol
     assert gone.wait_exit() == ExitCode.IDENTITY_LOST, "the removed node must be rejected again"
     left = run_supervisor("leave", "--force", "--state-dir", str(gone.state_dir)).stdout
     assert "has left the cluster" in left
-    assert "still lists" not in left
+    assert "failed to notify" not in left
     cluster.set_managers("n1")
 
 

@@ -16,8 +16,6 @@ from tests.support.nodes.swarm import SWARMCTL, Swarm, clean_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
-
 MANAGER = {"cli.supervisor", "raft", "ca", "dispatcher", "gateway", "agent"}
 CALLERS = {
     "pyzmq": {"zmq:Socket.recv:ipc": {*MANAGER, "cli.swarmctl"}, "zmq:Socket.recv:tcp": {"gateway", "agent"}},

@@ -21,7 +21,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 TASK = ROOT / "tests/support/programs/web_task.py"
 ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")

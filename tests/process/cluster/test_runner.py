@@ -14,8 +14,6 @@ from tests.support.nodes.swarm import command_of, processes_of
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
-
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 def test_interrupted_run_removes_daemons_and_temporary_files(tmp_path: Path, number: signal.Signals) -> None:

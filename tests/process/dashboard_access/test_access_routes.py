@@ -21,7 +21,7 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(180)]
 USERS = {"ana": (UserRole.ADMIN, ()), "otto": (UserRole.OPERATOR, ("other",)), "vera": (UserRole.VIEWER, ())}
 
 

@@ -28,7 +28,6 @@ from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environm
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

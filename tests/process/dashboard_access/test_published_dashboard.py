@@ -20,7 +20,6 @@ from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

@@ -7,16 +7,12 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-
 from tests.support.clients.http_load import HttpLoad
 from tests.support.hosts.ports import free_port, free_remote_api
 from tests.support.nodes.modified_builds import PACKAGE
 from tests.support.nodes.swarm import Swarm
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
-
-pytestmark = pytest.mark.process
 
 OVERRIDES = {
     "base/pacing.py": "LARGE_CLUSTER_NODES, TABLE_UPDATES_PER_S, ACKS_PER_S = 1, 4, 0.2",

@@ -28,7 +28,7 @@ from tests.support.nodes.data_plane import route
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.process]
+pytestmark = pytest.mark.system
 
 PORT = 8080
 TASK_PORT = 9000

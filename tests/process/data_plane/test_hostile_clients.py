@@ -19,8 +19,6 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.data_plane import HOST, PlaneClient, plane, request_once, route, tasks
 from tests.support.running import run_async
 
-pytestmark = pytest.mark.process
-
 
 def test_idle_unauthenticated_connections_to_mesh_port_do_not_block_other_gateways(tmp_path: Path) -> None:
     async def scenario() -> None:

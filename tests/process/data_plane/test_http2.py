@@ -35,8 +35,6 @@ from tests.support.running import run_async
 from tests.support.seeds import SEED
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
-
 TEXT = b"".join(b"line %d of a page\n" % number for number in range(20_000))
 
 

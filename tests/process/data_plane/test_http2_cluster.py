@@ -26,7 +26,6 @@ from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(1800),
     pytest.mark.skipif(
         not all(map(shutil.which, ("chromium", "curl", "h2load"))), reason="needs Chromium, curl, and h2load"

@@ -23,7 +23,7 @@ from tests.support.nodes.data_plane import HOST, Server, backend, plane, route, 
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 
 def build_route(port: int, options: str, *tasks: Any, **fields: Any) -> Route:

@@ -26,8 +26,6 @@ from tests.support.running import run_async
 from tests.support.seeds import SEED
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
-
 HTTP = IngressConfig(http=HttpConfig(head_timeout_s=scaled(0.5), upgrades=("echo",)))
 
 

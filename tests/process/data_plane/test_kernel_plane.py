@@ -27,8 +27,6 @@ from tests.support.nodes.data_plane import NODE, Plane, plane, route, wait_for_e
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.process
-
 PORT = 8080
 NFT = IngressConfig(plane=DataPlane.NFT)
 PROBE = """

@@ -23,7 +23,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.programs import holder_task
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 
 HOLDER_PORT = 8080
 """The port of each slot is this number plus the slot."""

@@ -52,7 +52,7 @@ from tests.support.nodes.data_plane import (
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 NO_RESPONSE = b"\0"
 """The result of ``call_gateway`` if the gateway closes the connection without responding."""

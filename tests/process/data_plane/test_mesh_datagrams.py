@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 
 import msgspec
-import pytest
 
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId
@@ -17,8 +16,6 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.data_plane import backend, route
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
-
-pytestmark = pytest.mark.process
 
 
 async def show(nodes: TwoNodes, port: int, *backends: Backend) -> None:

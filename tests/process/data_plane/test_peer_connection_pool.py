@@ -8,8 +8,6 @@ import socket
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-
 from swarmbus.gateway.plane.mesh.peer_pool import HANDSHAKES_MAX
 from tests.process.data_plane.test_mesh import two_nodes
 from tests.support.hosts.ports import free_port
@@ -17,8 +15,6 @@ from tests.support.nodes.data_plane import HOST, PlaneClient, backend, identity,
 from tests.support.running import run_async
 from tests.support.seeds import SEED
 from tests.support.waiting import eventually
-
-pytestmark = pytest.mark.process
 
 
 def test_sequential_clients_share_peer_connection(tmp_path: Path) -> None:

@@ -49,8 +49,6 @@ from tests.support.nodes.data_plane import (
 from tests.support.running import run_async
 from tests.support.waiting import DEADLINE_S, eventually
 
-pytestmark = pytest.mark.process
-
 
 def test_connections_are_balanced_over_all_tasks(tmp_path: Path) -> None:
     async def scenario() -> None:

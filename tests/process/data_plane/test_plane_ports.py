@@ -24,8 +24,6 @@ from tests.support.nodes.data_plane import HOST, Plane, PlaneClient, backend, pl
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
-
 LOOPBACK_NETWORK = "127.0.0.0/8"
 CLIENT = Address("203.0.113.9", 50123)
 DESTINATION = Address("198.51.100.1", 443)

@@ -19,8 +19,6 @@ from tests.support.nodes.data_plane import NextBuild, Plane, PlaneClient, halted
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
-
 CLIENTS = 40
 
 

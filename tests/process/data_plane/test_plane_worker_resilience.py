@@ -17,8 +17,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
 
-import pytest
-
 from swarmbus.gateway.plane.channel import WorkerControlChannel
 from swarmbus.gateway.plane.messages import (
     BackendEndpoint,
@@ -54,8 +52,6 @@ from tests.support.nodes.data_plane import (
 from tests.support.running import run_async
 from tests.support.seeds import SEED
 from tests.support.waiting import DEADLINE_S, eventually, scaled
-
-pytestmark = pytest.mark.process
 
 Kind = TypeVar("Kind")
 

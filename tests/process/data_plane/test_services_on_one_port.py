@@ -24,8 +24,6 @@ from tests.support.nodes.swarm import Swarm
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
-
 TASK = ROOT / "tests/support/programs/web_task.py"
 ADDRESSES = ("127.0.0.1", "127.0.0.2")
 

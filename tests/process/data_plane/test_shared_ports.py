@@ -31,8 +31,6 @@ from tests.support.running import run_async, tls_server
 from tests.support.seeds import SEED
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
-
 
 @dataclass(frozen=True)
 class Part:

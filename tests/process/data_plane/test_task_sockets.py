@@ -16,7 +16,7 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.data_plane import HOST, PlaneClient, backend, plane, route
 from tests.support.running import run_async
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 
 async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

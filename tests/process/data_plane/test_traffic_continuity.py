@@ -26,7 +26,7 @@ from tests.support.paths import ROOT
 from tests.support.programs import traffic_task
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 
 RELEASE_WITHOUT_DNS_STANDBY = "daa51ddb"
 HTTP_PORT, TCP_PORT = 8080, 8081

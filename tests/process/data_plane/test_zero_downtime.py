@@ -19,8 +19,6 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
-
 TASK = ROOT / "tests/support/programs/web_task.py"
 ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 REPLICAS = 4

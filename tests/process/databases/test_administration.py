@@ -15,7 +15,7 @@ from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, ARCHIVE
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD, PROGRAM, DatabaseServer
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 NEXT = "n" * 51
 ROLES = {each.value: Role(access=each) for each in Access}
 

@@ -32,7 +32,7 @@ from tests.support.components.database_server import PROGRAM, DatabaseServer, ma
 from tests.support.third_party.database_runtimes import install_runtime
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
@@ -113,7 +113,8 @@ def test_archive_restores_exact_times_in_either_order(lab: Lab) -> None:
     middle = lab.insert("b")
     assert lab.archiver.run_program("back-up").startswith(b"took base backup")
     lab.insert("c")
-    position = lab.archiver.catch_up()
+    position = lab.server.run_program("position").decode().strip()
+    lab.archiver.run_program("wait-for-archive", position)
 
     assert lab.restore_rows(at=middle) == ["a", "b"]
     assert (lab.archiver.manifest.format, lab.archiver.manifest.backups[0].compressed_bytes) == (3, 0)
@@ -144,7 +145,7 @@ def test_archive_restores_exact_times_in_either_order(lab: Lab) -> None:
     assert "another archiver is writing" in lab.archiver.fail_program("archive")[1]
 
 
-@pytest.mark.parametrize("major", [16, 18])
+@pytest.mark.parametrize("major", [pytest.param(16, marks=pytest.mark.slow), 18])
 def test_archive_of_idle_database_restores_past_seconds_without_new_segments(major: int) -> None:
     with ExitStack() as stack:
         lab = Lab(stack, major)
@@ -193,6 +194,7 @@ def test_archiver_resumes_after_gap_and_keeps_earlier_history(lab: Lab) -> None:
     in_gap = lab.insert("in-gap")
     # The slot lags behind the archive, so it can be lost while the server still has all the WAL that the archive needs.
     segment = lab.server.query_as_superuser("select pg_walfile_name(pg_current_wal_lsn())")
+    lab.switch_segments(int(lab.server.query("select setting from pg_settings where name = 'wal_keep_size'")))
     retained = (
         f"select pg_switch_wal() \\g /dev/null\ncheckpoint; select 1 from pg_ls_waldir() where name = '{segment}'"
     )
@@ -380,9 +382,8 @@ def test_archiver_removes_failed_backups_and_expired_history(lab: Lab) -> None:
     (last,) = lab.archiver.manifest.backups
     assert last != first
     assert [each.name for each in base.rglob("*")] == [last.id, "base.tar.zst"]
-    assert find_segments(lab.archiver.volume)[0].stem == lab.archiver.manifest.history.format_segment(
-        last.start_lsn >> 24
-    )
+    history = lab.archiver.manifest.history
+    assert find_segments(lab.archiver.volume)[0].stem == history.format_segment(last.start_lsn // history.segment_bytes)
     assert not lab.archiver.manifest.backup_job.error
     assert lab.restore_rows() == ["a"]
 
@@ -424,7 +425,7 @@ def test_archiver_frees_full_disk_without_server_but_keeps_last_backup() -> None
 
 
 def test_archive_does_not_grow_while_first_backup_keeps_failing() -> None:
-    with DatabaseServer() as server, DatabaseArchiver(server.create()) as archiver:
+    with DatabaseServer() as server, DatabaseArchiver(server.fill_with_small_data().start()) as archiver:
         (server.data / "unreadable").touch(mode=0)
         archiver.start()
         for _ in range(3):

@@ -20,7 +20,7 @@ from tests.support.components.database_members import DatabaseMembers
 from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(400)]
 TIMELINE = "select timeline_id from pg_control_checkpoint()"
 
 

@@ -15,7 +15,7 @@ from tests.support.nodes.wired_swarm import WiredSwarm
 from tests.support.seeds import SEED
 from tests.support.third_party.database_runtimes import download_runtime
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.system]
+pytestmark = [pytest.mark.netns, pytest.mark.system]
 
 
 def play(directory: Path, node_count: int, year: Year) -> None:

@@ -24,7 +24,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party.database_runtimes import install_runtime
 
 MISSING = minimal_root.MISSING or ssh_machine.MISSING
-pytestmark = [*MARKS, pytest.mark.skipif(MISSING != "", reason=MISSING)]
+pytestmark = [pytest.mark.ci, *MARKS, pytest.mark.skipif(MISSING != "", reason=MISSING)]
 ORDERS = "select string_agg(id::text, ',' order by id) from orders"
 UNUSED = "pgxml"
 """No task loads the extension xml2, which lacks libxslt in PostgreSQL 16."""
@@ -58,6 +58,7 @@ def sftp_server(cluster: DatabaseCluster) -> Iterator[tuple[str, ...]]:
         yield f"sftp://root@127.0.0.1:{server.port}{server.directory}/copies", "--backup-secret", "SSH_KEY=key"
 
 
+@pytest.mark.slow
 def test_postgres_life_cycle_needs_no_host_program_or_sandbox(tmp_path: Path) -> None:
     with minimal_cluster(tmp_path, 1, "bwrap", "nft", "ip") as (cluster, db), sftp_server(cluster) as remote:
         db.run("create", "shop", "--engine", "postgres:17", "--extension", "vector")
@@ -83,6 +84,7 @@ def test_postgres_life_cycle_needs_no_host_program_or_sandbox(tmp_path: Path) ->
         assert db.query("copy", ORDERS) == "1,2"
 
 
+@pytest.mark.slow
 def test_valkey_life_cycle_needs_no_host_program(tmp_path: Path) -> None:
     with minimal_cluster(tmp_path, 1) as (cluster, db), sftp_server(cluster) as remote:
         db.run("create", "cache", "--engine", "valkey", "--backup-to", *remote)
@@ -92,6 +94,7 @@ def test_valkey_life_cycle_needs_no_host_program(tmp_path: Path) -> None:
         assert db.read("connect", "copy", "get", "cart") == b"full\n"
 
 
+@pytest.mark.slow
 def test_postgres_members_need_no_host_program(tmp_path: Path) -> None:
     with minimal_cluster(tmp_path, 3, "nft", "ip") as (_, db):
         db.run("create", "shop", "--engine", "postgres:16", "--ha")

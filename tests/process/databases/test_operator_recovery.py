@@ -11,7 +11,7 @@ from tests.support.nodes.database_cluster import database_cluster
 from tests.support.nodes.database_commands import Databases
 from tests.support.third_party.database_runtimes import download_runtime
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.system, pytest.mark.timeout(600)]
 
 
 def test_operator_forks_and_upgrades_database_only_inside_own_stack(tmp_path: Path) -> None:

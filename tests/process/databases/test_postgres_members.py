@@ -10,27 +10,21 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.logins import hash_password
-from swarmbus.features.databases.core.member_names import ANY_MEMBER, MARKER_FILE, RETIRED_FILE, UNUSABLE_FILE
-from swarmbus.features.databases.core.member_record import MemberNote, encode
+from swarmbus.features.databases.core.member_names import ANY_MEMBER, MARKER_FILE, UNUSABLE_FILE
 from swarmbus.features.databases.core.task_output import parse_connections
 from swarmbus.features.databases.programs.member.processes import find_postgres_processes
-from swarmbus.features.databases.programs.server.postgres_logins import build_verifier
 from swarmbus.features.databases.records import Access, EmptyOrigin, Role
 from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,
     CRASHES_FACT,
     MEMBER_PASSWORD_FILE,
-    UNPROTECTED_FACT,
-    UNRECOVERABLE_EXIT_CODE,
-    ServerSettings,
 )
-from swarmbus.kit.model.workloads.leases import LeaseRequest, LeaseTask
 from tests.support.components.database_members import DatabaseMembers, Member
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD
 from tests.support.hosts import small_disk
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -49,26 +43,13 @@ def members(shared: DatabaseMembers) -> DatabaseMembers:
     return shared
 
 
-def write(member: Member, text: str) -> None:
-    member.query(f"insert into notes values ('{text}')")
-
-
-def has_row(member: Member, text: str) -> bool:
-    return member.connect(f"select count(*) > 0 from notes where text = '{text}'").stdout.strip() == b"t"
-
-
 def is_writable(member: Member) -> bool:
     return member.connect("select pg_is_in_recovery()").stdout.strip() == b"f"
 
 
-def wait_for_successor(members: DatabaseMembers, old: Member) -> Member:
-    members.wait_for(lambda: members.find_primary() not in {None, old}, "another primary")
-    return members.find_primary()
-
-
 def test_programs_run_only_on_primary_and_switch_over(members: DatabaseMembers) -> None:
     primary, standby, target = members.settle()
-    write(primary, "before the switchover")
+    primary.write("before the switchover")
     assert primary.run_program("position").strip()
     assert parse_connections(primary.facts["connections"]) != (None, None)
     for program in ("sql", "position", "export", "import", "switch-over"):
@@ -79,7 +60,7 @@ def test_programs_run_only_on_primary_and_switch_over(members: DatabaseMembers) 
         each.configure(password, next_password_hash=hash_password(password), roles=roles, settings={"work_mem": "9MB"})
     reader = {"user": "analyst", "password": primary.run_program("password", "analyst").decode().strip()}
     assert primary.run_program("switch-over", str(target.slot)) == b"%d\n" % target.slot
-    assert has_row(target, "before the switchover")
+    assert target.has_row("before the switchover")
     assert members.settle()[0] is target
     for login in (reader, {"user": "app_2", "password": password}):
         assert target.query("select current_setting('work_mem') from notes limit 1", **login) == "9MB"
@@ -133,7 +114,7 @@ def test_stopping_primary_hands_over_when_archiver_is_frozen(members: DatabaseMe
             archiver.kill()
     (primary.data / "postgresql.auto.conf").write_text("")
     assert "Timeout during postmaster stop" not in primary.log
-    write(members.settle()[0], "after the handover")
+    members.settle()[0].write("after the handover")
 
 
 def test_primary_serves_without_managers_until_standby_is_unreachable(members: DatabaseMembers) -> None:
@@ -141,7 +122,7 @@ def test_primary_serves_without_managers_until_standby_is_unreachable(members: D
     started_at = primary.query("select pg_postmaster_start_time()")
     members.state.cut_off |= {1, 2, 3}
     members.wait_for(lambda: members.state.is_expired, "the end of the lease")
-    write(primary, "without a quorum")
+    primary.write("without a quorum")
     members.state.change_leader()
     members.state.cut_off.clear()
     assert members.settle()[0].query("select pg_postmaster_start_time()") == started_at
@@ -152,32 +133,32 @@ def test_primary_serves_without_managers_until_standby_is_unreachable(members: D
 
 def test_primary_stops_before_failover_when_patroni_is_frozen(members: DatabaseMembers) -> None:
     primary, *_ = members.settle()
-    write(primary, "before the freeze")
+    primary.write("before the freeze")
     primary.signal_processes(signal.SIGSTOP, "launcher.py")
     try:
-        successor = wait_for_successor(members, primary)
+        successor = members.wait_for_successor(primary)
         assert not is_writable(primary)
-        write(successor, "after the freeze")
+        successor.write("after the freeze")
     finally:
         primary.signal_processes(signal.SIGCONT, "launcher.py")
     members.settle()
-    members.wait_for(lambda: has_row(primary, "after the freeze"), "the former primary to follow")
-    assert has_row(successor, "before the freeze")
+    members.wait_for(lambda: primary.has_row("after the freeze"), "the former primary to follow")
+    assert successor.has_row("before the freeze")
 
 
-@pytest.mark.parametrize("title", ["launcher.py", "databases.programs"])
+@pytest.mark.parametrize("title", [pytest.param("launcher.py", marks=pytest.mark.slow), "databases.programs"])
 def test_primary_stops_when_patroni_or_its_supervisor_is_killed(members: DatabaseMembers, title: str) -> None:
     primary, *_ = members.settle()
     primary.signal_processes(signal.SIGKILL, title)
     members.wait_for(lambda: not primary.is_running and not find_postgres_processes(primary.data), "the exit")
     members.state.remove_task(primary.task_id)
-    write(members.settle()[0], f"without {title}")
+    members.settle()[0].write(f"without {title}")
 
 
 def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: DatabaseMembers) -> None:
     primary, current, lagging = members.settle()
     lagging.signal_processes(signal.SIGSTOP, "walreceiver")
-    write(primary, "on two members")
+    primary.write("on two members")
     current.stop()
     members.wait_for(lambda: f"member_{current.slot}" not in members.state.record.voters, "fewer voters")
     lagging.kill()
@@ -188,38 +169,38 @@ def test_lagging_standby_never_leads_when_it_is_the_only_voter(members: Database
     members.wait_for(lambda: "not the healthiest" in lagging.log[logged:], "a lost election")
     current.launch()
     assert members.settle()[0] is current
-    assert has_row(current, "on two members")
+    assert current.has_row("on two members")
 
 
-@pytest.mark.parametrize("title", ["checkpointer", "bin/postgres"])
+def count_crashes(member: Member) -> int:
+    return len(member.status.facts.get(CRASHES_FACT, "").split())
+
+
+@pytest.mark.parametrize("title", [pytest.param("checkpointer", marks=pytest.mark.slow), "bin/postgres"])
 def test_member_reports_crash_that_patroni_repairs(members: DatabaseMembers, title: str) -> None:
-    primary, *standbys = members.settle()
-
-    def count_crashes() -> list[int]:
-        return [len(each.status.facts.get(CRASHES_FACT, "").split()) for each in (primary, *standbys)]
-
-    expected = count_crashes()
-    expected[0] += 1
+    primary, *_ = members.settle()
+    expected = [count_crashes(each) + (each is primary) for each in members.all]
     primary.signal_processes(signal.SIGKILL, title)
-    members.wait_for(lambda: count_crashes() == expected, "the report of the crash")
+    members.wait_for(lambda: list(map(count_crashes, members.all)) == expected, "the report of the crash")
     members.settle()
-    assert count_crashes() == expected
+    assert list(map(count_crashes, members.all)) == expected
 
 
 def test_crashed_primary_fails_over_and_interrupted_rewind_is_cloned(members: DatabaseMembers) -> None:
     primary, *_ = members.settle()
-    write(primary, "before the crash")
-    lease_number = members.state.reply.lease_number
+    primary.write("before the crash")
+    lease_number, crashes = members.state.reply.lease_number, count_crashes(primary)
     primary.signal_processes(signal.SIGKILL, "checkpointer")
+    members.wait_for(lambda: count_crashes(primary) == crashes + 1, "the report of the crash")
     members.wait_for(lambda: members.state.reply.lease_number > lease_number, "an election")
     primary.kill()
     members.state.remove_task(primary.task_id)
-    assert has_row(wait_for_successor(members, primary), "before the crash")
+    assert members.wait_for_successor(primary).has_row("before the crash")
     (primary.volume / UNUSABLE_FILE).touch()
     (primary.data / "global/pg_control").unlink(missing_ok=True)
     primary.launch(EmptyOrigin())
     members.settle()
-    assert has_row(primary, "before the crash")
+    assert primary.has_row("before the crash")
     assert set(os.listdir(primary.volume)) == {MARKER_FILE, "postgres"}
 
 
@@ -227,16 +208,17 @@ def test_standby_is_cloned_when_its_wal_is_gone(members: DatabaseMembers) -> Non
     primary, _, behind = members.settle()
     behind.stop()
     name = f"member_{behind.slot}"
-    switch = "insert into notes values ('filler'); select pg_switch_wal(); checkpoint;"
+    switch = "insert into notes values ('filler'); select pg_switch_wal();"
     advance = "select pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) from pg_replication_slots"
     inactive = f"select not active from pg_replication_slots where slot_name = '{name}'"
     members.wait_for(lambda: primary.query_as_superuser(inactive) == "t", "an unused slot")
-    primary.query_as_superuser(f"{switch * 8} {advance} where not active; {switch}")
-    write(primary, "after the gap")
+    retained_mib = int(primary.query("select setting from pg_settings where name = 'wal_keep_size'"))
+    primary.query_as_superuser(f"{switch * (retained_mib + 8)} {advance} where not active; {switch} checkpoint")
+    primary.write("after the gap")
     behind.launch()
     members.settle()
     assert "can't catch up" in behind.log
-    members.wait_for(lambda: has_row(behind, "after the gap"), "the new copy")
+    members.wait_for(lambda: behind.has_row("after the gap"), "the new copy")
 
 
 def test_rolling_update_changes_passwords_memory_and_extensions(members: DatabaseMembers) -> None:
@@ -256,7 +238,7 @@ def test_rolling_update_changes_passwords_memory_and_extensions(members: Databas
 
 
 @pytest.mark.skipif(not small_disk.is_possible(), reason="mounting a file system requires root")
-@pytest.mark.parametrize("needs_wal", [False, True], ids=["switchover", "crash"])
+@pytest.mark.parametrize("needs_wal", [pytest.param(False, marks=pytest.mark.slow), True], ids=["switchover", "crash"])
 def test_primary_with_full_disk_is_replaced_and_rejoins(needs_wal: bool) -> None:
     with DatabaseMembers() as members, small_disk.SmallDisk(members.all[0].volume, 400 << 20) as disk:
         first = members.all[0]
@@ -267,126 +249,12 @@ def test_primary_with_full_disk_is_replaced_and_rejoins(needs_wal: bool) -> None
             with disk.full():
                 if needs_wal:
                     first.connect("select pg_logical_emit_message(true, '', repeat('x', 10 << 20));" * 10)
-                successor = wait_for_successor(members, first)
-                write(successor, "while it was full")
-            assert has_row(successor, "before the disk filled")
+                successor = members.wait_for_successor(first)
+                successor.write("while it was full")
+            assert successor.has_row("before the disk filled")
             assert needs_wal or "the disk is full, so this primary hands over" in first.log
             if not first.is_running:
                 first.launch()
-            members.wait_for(lambda: has_row(first, "while it was full"), "the former primary to follow")
+            members.wait_for(lambda: first.has_row("while it was full"), "the former primary to follow")
         finally:
             first.kill()
-
-
-def check_seed_leads_alone_until_clone_is_complete(members: DatabaseMembers) -> None:
-    first = members.all[0]
-    # A member that has only announced itself doesn't keep the seed from leading alone after a cluster restore.
-    note = encode(MemberNote(verifier=build_verifier("unused", b"salt")))
-    members.state.tasks["cloning"] = LeaseTask(task_id="cloning", slot=2)
-
-    def has_second_role() -> bool:
-        members.state.handle("cloning", LeaseRequest(note=note))
-        return "member_2" in first.query("select rolname from pg_roles")
-
-    first.launch()
-    members.wait_for(first.is_healthy, "the seed")
-    members.wait_for(has_second_role, "the second role")
-    assert first.query("show synchronous_standby_names"), "the note is that of 0.4.0, whose clone can't catch up"
-    first.stop()
-    members.state.remove_task("cloning")
-    members.state.reply = replace(members.state.reply, record="", holder_slot=0)
-    assert first.run_program("describe-seed") == b"true\n"
-
-
-def test_seed_commits_alone_and_its_clones_do_not_elect_without_those_commits() -> None:
-    with DatabaseMembers() as members:
-        first, *clones = members.all
-        first.launch(EmptyOrigin())
-        members.wait_for(first.is_healthy, "the seed")
-        first.query("create table notes (text text)")
-        assert UNPROTECTED_FACT in first.facts
-        # This overrides Patroni's setting, and so holds the seed in the phase in which it commits alone.
-        first.query_as_superuser("alter system set synchronous_standby_names = ''")
-        for each in clones:
-            each.launch()
-        members.wait_for(lambda: all(each.facts.get("role") == "standby" for each in clones), "the clones")
-        assert not any(each.is_healthy() for each in clones)
-        first.signal_processes(signal.SIGSTOP, "walsender")
-        write(first, "only on the seed")
-        logged = {each: len(each.log) for each in clones}
-        first.kill()
-        members.state.remove_task(first.task_id)
-        members.wait_for(lambda: all("not the healthiest" in x.log[logged[x] :] for x in clones), "lost elections")
-        assert not members.state.reply.holder_id
-        for each in members.all:
-            (each.data / "postgresql.auto.conf").write_text("")
-        first.launch()
-        assert members.settle()[0] is first
-        assert UNPROTECTED_FACT not in first.facts
-        first.kill()
-        members.state.remove_task(first.task_id)
-        assert has_row(wait_for_successor(members, first), "only on the seed")
-
-
-def check_outdated_standbys_do_not_start(members: DatabaseMembers, member_settings: ServerSettings) -> None:
-    first, second, third = members.all
-    # The members' definition returns, although the standbys lack the single server's commit.
-    members.state.reply = replace(members.state.reply, record="", holder_slot=0)
-    single, first.settings, logged = first.settings, member_settings, len(first.log)
-    first.launch()
-    members.wait_for(lambda: "--ha=false" in first.log[logged:], "the warning")
-    for each in (second, third):
-        each.launch()
-        members.wait_for(lambda each=each: not each.is_running, "the standby's exit")
-        assert (each.process.returncode, "--ha=false" in each.log) == (UNRECOVERABLE_EXIT_CODE, True)
-    first.stop()
-    assert first.run_program("describe-seed") == b"true\n"
-    first.settings = single
-    first.start()
-    assert has_row(first, "single")
-
-
-def test_single_server_becomes_seed_and_single_again() -> None:
-    with DatabaseMembers() as members:
-        first, second, third = members.all
-        member_settings, single = first.settings, replace(first.settings, generation="", members=())
-        first.settings = single
-        first.create().query("create table notes (text text)")
-        first.stop()
-        first.settings = member_settings
-        assert first.run_program("describe-seed") == b"true\n"
-        check_seed_leads_alone_until_clone_is_complete(members)
-        for each in members.all:
-            each.launch()
-        write(members.settle()[0], "replicated")
-        for each in members.all:
-            each.mark_stopping()
-        for each in (third, second, first):
-            each.stop()
-        assert first.run_program("describe-seed") == b"false\n"
-
-        # After a cluster restore, a member doesn't lead until it has compared itself with another.
-        members.state.reply = replace(members.state.reply, record="", holder_slot=0)
-        logged = len(first.log)
-        first.launch()
-        members.wait_for(lambda: "not the healthiest" in first.log[logged:], "a lost election")
-        second.launch()
-        members.settle()[0].run_program("switch-over", "1")
-        members.settle()
-        for each in (second, first):
-            each.stop()
-
-        first.settings = single
-        code, error = first.fail_program("serve")
-        assert (code, "belongs to a member" in error) == (UNRECOVERABLE_EXIT_CODE, True)
-        assert first.run_program("describe-generation").decode().strip() == member_settings.generation
-        first.settings = replace(single, former_generation=member_settings.generation)
-        (first.data / "standby.signal").touch()
-        first.start()
-        write(first, "single")
-        assert has_row(first, "replicated")
-        assert first.query("select count(*) from pg_roles where rolname like '%member%'") == "0"
-        assert first.query("select slot_name from pg_replication_slots") == "archiver"
-        assert sorted(os.listdir(first.volume)) == ["postgres", RETIRED_FILE]
-        first.stop()
-        check_outdated_standbys_do_not_start(members, member_settings)

@@ -27,7 +27,7 @@ from tests.support.hosts import small_disk
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 ARCHIVER = {"user": "archiver", "password": ARCHIVER_PASSWORD, "database": "postgres"}
 
 

@@ -15,7 +15,7 @@ from swarmbus.features.databases.workflows.differences import COPY_FACTS
 from tests.support.components.database_server import APP_PASSWORD, PROGRAM, DatabaseServer, kill_process_tree
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 
 SOURCE = r"""
 create schema heroku_ext authorization app;
@@ -91,16 +91,18 @@ def source() -> Iterator[DatabaseServer]:
 @pytest.fixture(scope="module")
 def shared_target() -> Iterator[DatabaseServer]:
     with DatabaseServer(extensions=("hstore",)) as server:
-        yield server.create()
+        server.create().query_as_superuser("alter system set fsync = off; select pg_reload_conf()")
+        yield clear(server)
 
 
 @pytest.fixture
-def target(shared_target: DatabaseServer) -> DatabaseServer:
-    return clear(shared_target)
+def target(shared_target: DatabaseServer) -> Iterator[DatabaseServer]:
+    yield shared_target
+    clear(shared_target)
 
 
 def clear(server: DatabaseServer) -> DatabaseServer:
-    recreate = "drop database app with (force); create database app owner app template template0"
+    recreate = "drop database app with (force); create database app owner app template template0 strategy file_copy"
     server.query_as_superuser(recreate, "postgres")
     return server
 
@@ -175,10 +177,10 @@ def test_import_compares_rows_of_one_snapshot_while_source_changes(
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_failed_import_leaves_database_empty(target: DatabaseServer, data: bytes, message: str) -> None:
-    assert message in target.fail_program("import", stdin=data)[1]
-    assert not (target.work_dir / "escaped").exists()
-    assert_is_empty(target)
+def test_failed_import_leaves_database_empty(shared_target: DatabaseServer, data: bytes, message: str) -> None:
+    assert message in shared_target.fail_program("import", stdin=data)[1]
+    assert not (shared_target.work_dir / "escaped").exists()
+    assert_is_empty(shared_target)
 
 
 def test_import_rejects_truncated_archive_and_wrong_password(source: DatabaseServer, target: DatabaseServer) -> None:

@@ -13,7 +13,7 @@ from swarmbus.features.databases.task_contract import SOURCE_VARIABLE, UNRECOVER
 from tests.support.components.database_server import APP_PASSWORD, DatabaseServer
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 ORIGIN = UpgradeOrigin(data_volume="old", major_version=17)
 
 

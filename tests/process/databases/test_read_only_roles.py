@@ -12,7 +12,7 @@ from swarmbus.features.databases.records import Access, Role
 from tests.support.components.database_server import APP_PASSWORD, PROGRAM, DatabaseServer
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 ROLES = {"analyst": Role(access=Access.READ), "editor": Role(access=Access.WRITE)}
 BODY = "language sql as 'delete from public.t returning 1'"
 WIPE = f"function wipe() returns int security definer {BODY}"
@@ -24,7 +24,10 @@ drop schema public cascade; create schema public; create table t (id serial); in
 @pytest.fixture(scope="module")
 def shared() -> Iterator[DatabaseServer]:
     with DatabaseServer() as server:
-        server.create().configure(roles=ROLES)
+        server.create().query_as_superuser(
+            "create role web noinherit; comment on role web is 'swarmbus: imported'; grant web to app"
+        )
+        server.configure(roles=ROLES)
         yield server
 
 
@@ -88,6 +91,13 @@ CASES = {
     ),
     "schema": ("create schema s create table u (n int) grant all on u to public", "insert into s.u values (1)"),
     "large object": ("select lo_create(7); grant all on large object 7 to public", "select lo_put(7, 0, 'x')"),
+    "named table": ("grant all on all tables in schema public to analyst with grant option", "delete from t"),
+    "named column": ("grant update (id) on t to swarmbus_read", "update t set id = 2"),
+    "named sequence": ("grant all on t_id_seq to analyst", "select nextval('t_id_seq')"),
+    "named defaults": (
+        "alter default privileges in schema public grant all on tables to analyst; create table u (n int)",
+        "insert into u values (1)",
+    ),
     "temporary table": ("grant all on database app to public", "create temp table u ()"),
 }
 
@@ -111,11 +121,80 @@ def test_revocation_from_public_applies_to_other_roles(server: DatabaseServer, w
     assert not is_denied(server, "select wipe()", writer)
 
 
-def test_reader_runs_no_ddl_despite_grants(server: DatabaseServer, reader: dict[str, str]) -> None:
-    server.query("grant all on schema public to analyst; grant temp on database app to analyst")
-    assert is_denied(server, "create table u ()", reader)
-    assert is_denied(server, "create temp table u ()", reader)
-    server.query("revoke temp on database app from analyst")
+INSERT = "has_table_privilege('web', 't', 'insert')"
+CREATE = "has_schema_privilege('web', 'public', 'create')"
+REVOCATIONS = {
+    "table": ("REVOKE INSERT ON t FROM PUBLIC", INSERT),
+    "list": ('revoke all on table t_id_seq,"public"."t" from editor, public cascade', INSERT),
+    "comment": ("revoke insert -- not select; see above\n on t from public", INSERT),
+    "other path": ("set search_path = ''; revoke insert on public.t from public; reset search_path", INSERT),
+    "all tables": ("revoke insert on all tables in schema public from public", INSERT),
+    "dynamic": ("do $$ begin execute format('rev' || 'oke insert on %I from public', 't'); end $$", INSERT),
+    "function": ("create procedure p() language sql as 'revoke insert on t from public'; call p()", INSERT),
+    "odd name": (
+        'alter table t rename to "É-t"; revoke all on "É-t" from public; alter table "É-t" rename to t',
+        INSERT,
+    ),
+    "column": ("revoke update (id) on t from public", "has_column_privilege('web', 't', 'id', 'update')"),
+    "sequence": ("revoke usage on sequence t_id_seq from public", "has_sequence_privilege('web', 't_id_seq', 'usage')"),
+    "schema": ("revoke create on schema public from public", CREATE),
+    "defaults": (
+        "alter default privileges in schema public revoke insert on tables from public; drop table u; create table u ()",
+        "has_table_privilege('web', 'u', 'insert')",
+    ),
+}
+
+
+@pytest.mark.parametrize(("revocation", "check"), REVOCATIONS.values(), ids=REVOCATIONS)
+def test_revocation_from_public_takes_moved_privilege(server: DatabaseServer, revocation: str, check: str) -> None:
+    server.query(
+        "grant all on schema public to public; grant all on t_id_seq to public; "
+        "grant select, insert, update (id) on t to public; create table kept (); grant delete on kept to public; "
+        "alter default privileges in schema public grant all on tables to public; create table u ()"
+    )
+    assert server.query(f"select {check}") == "t"
+    assert server.query(f"{revocation}; select {check}") == "f"
+    others = "has_table_privilege('web', 'kept', 'delete'), has_schema_privilege('web', 'public', 'usage')"
+    assert server.query(f"select {others}") == "t|t"
+    reader = "has_table_privilege('analyst', 'kept', 'delete'), has_any_column_privilege('analyst', 't', 'update')"
+    assert server.query(f"select {reader}, has_schema_privilege('analyst', 'public', 'create')") == "f|f|f"
+
+
+def test_revocation_does_not_wait_for_other_migration(server: DatabaseServer) -> None:
+    def build_migration(schema: str) -> str:
+        return (
+            f"set lock_timeout = '1s'; set search_path = {schema}; revoke insert on t from public; "
+            f"revoke all on all tables in schema {schema} from public; revoke create on schema {schema} from public; "
+            f"alter default privileges in schema {schema} revoke insert on tables from public; "
+            f"create {WIPE}; revoke all on function {schema}.wipe from public; alter table t add n int;"
+        )
+
+    for schema in ("public", "one", "two"):
+        server.query(
+            f"create schema if not exists {schema}; grant all on schema {schema} to public; "
+            f"create table if not exists {schema}.t (); grant all on {schema}.t to public; "
+            f"alter default privileges in schema {schema} grant all on tables to public"
+        )
+    with server.spawn(*PROGRAM, "sql", "-Atq") as migration:
+        migration.stdin.write(f"begin; {build_migration('one')} select 1;\n".encode())
+        migration.stdin.flush()
+        assert migration.stdout.readline() == b"1\n"
+        server.query(build_migration("two"))
+        migration.communicate(b"commit;\n")
+    assert server.query(f"drop schema one, two cascade; select {INSERT}, {CREATE}") == "t|t"
+
+
+def test_reader_runs_no_ddl_despite_grants(
+    server: DatabaseServer, reader: dict[str, str], writer: dict[str, str]
+) -> None:
+    grantees = "analyst, swarmbus_read, public"
+    server.query(f"grant all on schema public to {grantees}; grant all on database app to {grantees}")
+    assert is_denied(server, "create schema mine", reader)
+    assert is_denied(server, "explain analyze create table u as select 1", reader)
+    assert is_denied(server, "create table u ()", writer)
+    temporary = "explain analyze create temp table u as select 1"
+    wait_until(lambda: is_denied(server, temporary, reader), "the status check")
+    server.query(temporary, **writer)
 
 
 def test_reader_calls_function_that_has_its_own_privileges(server: DatabaseServer, reader: dict[str, str]) -> None:
@@ -169,7 +248,8 @@ def test_application_restores_its_own_dump(
     server: DatabaseServer, reader: dict[str, str], writer: dict[str, str]
 ) -> None:
     server.query(f"create {WIPE}; create function private() returns int security definer return 1")
-    server.query("revoke all on function private from public")
+    server.query("revoke all on function private from public; grant all on t to public")
+    server.query("grant all on schema public to public")
     target = ("-h", "127.0.0.1", "-p", str(server.port), "-U", "app", "-d", "app")
     variables = {"PGPASSWORD": APP_PASSWORD}
     dump = server.run(server.runtime / "bin/pg_dump", "-Fc", *target, variables=variables).stdout
@@ -190,17 +270,25 @@ def test_demoted_role_loses_its_objects(server: DatabaseServer) -> None:
     server.configure(roles={**ROLES, "former": Role(access=Access.OWNER)})
     former = fetch_login(server, "former")
     server.query("set role none; create table own (n int); select lo_create(8)", **former)
+    server.query("grant create on schema public to former")
     server.configure(roles={**ROLES, "former": Role(access=Access.READ)})
     assert is_denied(server, "insert into own values (1)", former)
     assert is_denied(server, "select lo_unlink(8)", former)
+    assert is_denied(server, "explain analyze create table u as select 1", former)
+
+
+def test_demoted_role_loses_its_schema(server: DatabaseServer) -> None:
+    server.configure(roles={**ROLES, "former": Role(access=Access.OWNER)})
+    former = fetch_login(server, "former")
+    server.query("set role none; create schema own", **former)
+    server.configure(roles={**ROLES, "former": Role(access=Access.READ)})
+    assert is_denied(server, "explain analyze create table own.u as select 1", former)
 
 
 @pytest.mark.parametrize("is_url", [False, True])
 def test_imported_function_keeps_its_other_callers(server: DatabaseServer, is_url: bool) -> None:
-    server.query_as_superuser(
-        "drop role if exists web; create role web; comment on role web is 'swarmbus: imported'; grant web to app"
-    )
-    server.query(f"create {WIPE}; grant usage on schema public to web; grant select on t to web")
+    server.query(f"create {WIPE}; grant all on schema public to public; grant select on t to web")
+    server.query("grant delete on t to public")
     server.query_as_superuser("select lo_unlink(oid) from pg_largeobject_metadata")
     url = f"postgres://app:{quote(APP_PASSWORD, safe='')}@127.0.0.1:{server.port}/app"
     with DatabaseServer() as copy:
@@ -209,8 +297,8 @@ def test_imported_function_keeps_its_other_callers(server: DatabaseServer, is_ur
         copy.run_program("import", stdin=url.encode() if is_url else server.run_program("export", "custom"))
         assert is_denied(copy, "select wipe()", reader)
         assert copy.query("table t", **reader) == "1"
-        assert copy.query("set role web; select wipe()") == "1"
-        assert copy.query("select rolname from pg_roles where rolname ~ '^imported.*public'") == ""
+        assert copy.query("set role web; select wipe(); delete from t; create table u ()") == "1"
+        assert copy.query("select rolname from pg_roles where rolname ~ '^imported_swarmbus'") == ""
     server.query_as_superuser("drop owned by web")
 
 

@@ -13,7 +13,7 @@ import pytest
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.waiting import wait_until
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.ci, *MARKS]
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ from tests.support.running import run_async
 from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.netns, pytest.mark.system, pytest.mark.timeout(400)]
 
 POSTGRES = {"database": (Engine.POSTGRES, 18)}
 UNNAMED_UID = 54321

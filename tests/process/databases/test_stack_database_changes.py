@@ -11,7 +11,7 @@ from swarmbus.features.releases.workflows.deploy import deploy_stack
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.third_party.database_runtimes import download_runtime
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.ci, *MARKS]
 
 WORKER = "x-driver: process, command: sleep 100000, deploy: {update_config: {monitor: 0s}}"
 FILE = f"services: {{worker: {{{WORKER}, depends_on: [db]}}, db: {{x-database: postgres}}}}"

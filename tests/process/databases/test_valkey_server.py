@@ -12,7 +12,7 @@ from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, UNRECOV
 from swarmbus.features.volume_backups.programs.database_files import find_databases, replace_live_files
 from tests.support.components.database_server import PROGRAM, DatabaseServer
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.support.third_party import rootfs
 from tests.support.third_party.docker_engine import IMAGE, DockerEngine, docker_engine, missing
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ci, pytest.mark.docker, pytest.mark.timeout(240)]
 TEMPLATE = 'pg://shop:{{secret "pw"}}@db'
 HASH = 'printf %s "$URL" | sha256sum | cut -c-64'
 FOREVER = "exec sleep 1000000"

@@ -22,8 +22,6 @@ from tests.support.fakes.scripted_engine import ScriptedEngine, scripted_engine
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
-pytestmark = pytest.mark.process
-
 FOUND = [{"Source": "cdi", "ID": f"acme.com/gpu={name}"} for name in ("0", "1", "GPU-5f2a", "all")]
 
 

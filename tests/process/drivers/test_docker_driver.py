@@ -82,7 +82,7 @@ from tests.support.third_party.docker_engine import (
 )
 from tests.support.waiting import eventually, scaled
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = pytest.mark.docker
 
 
 @pytest.fixture(scope="module", params=[DockerEngine, CurrentEngine], ids=["installed", "current"])

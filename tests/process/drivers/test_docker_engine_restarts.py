@@ -28,7 +28,7 @@ from tests.support.running import run_async
 from tests.support.third_party.docker_engine import IMAGE, DockerEngine, SwarmEngine, docker_engine, missing
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = pytest.mark.docker
 EXITS_CLEANLY = "trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done"
 WAIT_S = 30.0
 

@@ -28,7 +28,7 @@ from tests.support.third_party.docker_engine import (
     missing_current,
 )
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = pytest.mark.docker
 
 NOTHING = Retention(is_known=True)
 ENGINES = [

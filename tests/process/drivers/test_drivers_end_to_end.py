@@ -12,7 +12,7 @@ from tests.support.running import run_async
 from tests.support.third_party import rootfs
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 
 def test_services_of_each_driver_run_and_support_exec(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from functools import partial
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.kit.model.states import TaskState
 from tests.support.hosts import overlay_hosts
 from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.hosts.own_network import in_network
@@ -16,7 +18,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party import docker_engine
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.netns, pytest.mark.timeout(300)]
 
 CREATE = ("service", "create", "--detach", "--stop-signal", "SIGKILL", "--restart-condition", "none")
 CONTAINER = (docker_engine.IMAGE, "httpd", "-f", "-p", "80")
@@ -67,3 +69,41 @@ def test_ports_respond_on_all_addresses_and_after_address_change(tmp_path: Path)
         assert hosts.engines[0].cli("ps", "-q", "--filter", "name=^edge") == edge
         assert "the node's address changed" in node.swarmctl("service", "ps", "web8080")
         wait_until(lambda: "desired state" in node.swarmctl("why", "web8080"), "the service has no issues")
+
+
+def test_container_ports_are_closed_on_node_without_firewall(tmp_path: Path) -> None:
+    if reason := docker_engine.missing() or overlay_hosts.missing():
+        pytest.skip(reason)
+    nft = tmp_path / "bin" / "nft"
+    nft.parent.mkdir()
+    nft.write_text("#!/bin/sh\nexit 1\n")
+    nft.chmod(0o755)
+    environment = {"PATH": f"{nft.parent}:{os.environ['PATH']}"}
+    with EngineHosts(tmp_path, 1, timers=SHORT_CRASH_WATCH, spare_hosts=1, environment=environment) as hosts:
+        node, allow = hosts.nodes[0], f"swarmbus.ingress.80.allow={hosts.cables.address(1)}/32"
+
+        def is_open(port: int) -> bool:
+            results: list[bool] = []
+            in_network(hosts.cables.namespace(1), lambda: results.append(responds(hosts.cables.address(0), port)))
+            return results[0]
+
+        def wait_for_task(*, is_reachable: bool) -> str:
+            def find() -> str:
+                with node.client() as admin:
+                    tasks = [each for each in admin.services.tasks("web") if each.status.state is TaskState.RUNNING]
+                port = tasks[0].status.ports[0].port if tasks else 0
+                return tasks[0].id if port and is_open(8080) and is_open(port) == is_reachable else ""
+
+            wait_until(find, f"the task's port is {'open' if is_reachable else 'closed'}", timeout_s=20)
+            return find()
+
+        node.swarmctl(*CREATE, "--name", "web", "--publish", "8080:80", *CONTAINER)
+        first = wait_for_task(is_reachable=False)
+        node.swarmctl("service", "update", "--label-add", allow, "web")
+        assert wait_for_task(is_reachable=False) == first
+        node.swarmctl("service", "update", "-d", "--label-rm", "swarmbus.ingress.80.allow", "web")
+        node.swarmctl("service", "update", "-d", "--label-add", "swarmbus.discovery=true", "web")
+        wait_for_task(is_reachable=True)
+        node.swarmctl("service", "update", "-d", "--label-add", allow, "web")
+        wait_for_task(is_reachable=False)
+        assert "the access to its ports changed" in node.swarmctl("service", "ps", "web")

@@ -51,7 +51,7 @@ from tests.support.oracles.task_usage import (
 from tests.support.running import run_async
 from tests.support.third_party.rootfs import make_rootfs, missing
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(bool(missing()), reason=missing() or "all is there")]
+pytestmark = [pytest.mark.skipif(bool(missing()), reason=missing() or "all is there")]
 
 
 class OciNode:

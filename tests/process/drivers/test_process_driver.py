@@ -68,7 +68,6 @@ from tests.support.components.process_tasks import (
 from tests.support.components.taskd_harness import is_alive
 from tests.support.waiting import DEADLINE_S, eventually, scaled
 
-pytestmark = pytest.mark.process
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 FOREVER = "while :; do sleep 1; done"
 

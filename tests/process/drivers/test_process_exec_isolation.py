@@ -26,7 +26,7 @@ from tests.support.paths import ROOT
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 UNPRIVILEGED_UID = 65534
 ISOLATIONS = ("none", "process", *(() if run_async(sandbox.unavailable_reason()) else ("sandbox",)))
 SERVER = """

@@ -24,7 +24,7 @@ from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
 from tests.support.components.process_tasks import ProcessDriverHarness, bundle_of, run, text_of
 from tests.support.running import run_async
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 NO_SANDBOX = run_async(sandbox.unavailable_reason())
 SANDBOX_MODES = [

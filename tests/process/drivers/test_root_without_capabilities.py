@@ -11,7 +11,6 @@ from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(120),
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root to drop privileges"),
 ]

@@ -41,7 +41,7 @@ from tests.support.components.process_tasks import ProcessDriverHarness, bundle_
 from tests.support.running import run_async
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.system, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 

@@ -21,7 +21,7 @@ from tests.support.hosts.server_image import APPARMOR
 from tests.support.running import run_async
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 WITHOUT_CAPABILITIES = """#!/bin/bash
 test -z "$PROFILE" || exec {real} "$@"
 options=()

@@ -15,7 +15,7 @@ from tests.support.third_party import rootfs
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]
 UNPRIVILEGED_UID = 65534
 
 

@@ -24,8 +24,6 @@ from tests.support.nodes.gateway_process import GatewayHarness, full, gateway, p
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.process
-
 
 def test_gateway_applies_and_acknowledges_route_table_and_reports_traffic(tmp_path: Path) -> None:
     async def scenario() -> None:

@@ -15,7 +15,6 @@ from tests.support.nodes.swarm import Swarm
 from tests.support.running import run_async
 from tests.support.waiting import scaled
 
-pytestmark = pytest.mark.process
 FEW_FILES = ("prlimit", "--nofile=1024:8192")
 """The file descriptor limits that a login shell or a default systemd unit sets."""
 JOINS_WITHIN_S = 10.0

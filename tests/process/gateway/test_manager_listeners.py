@@ -29,7 +29,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(120)]
 DISCONNECT_TIMEOUT_S = 2.0
 
 
@@ -177,14 +177,6 @@ def test_listeners_reject_invalid_identities_and_disconnect_removed_node(swarm: 
     demote(first, "n3")
     run_async(check_removal(me, lambda: first.swarmctl("node", "rm", "--force", "n3"), first, second), timeout_s=60)
     assert first.swarmctl("node", "ls").count("Ready") == 2
-
-
-def test_removed_manager_exits_with_reason_when_restarted_with_old_certificate(swarm: Swarm) -> None:
-    first = swarm.start("n1")
-    _, gone = with_three_managers(swarm, first)
-    gone.stop()
-    demote(first, "n3")
-    first.swarmctl("node", "rm", "--force", "n3")
     gone.start(wait=False)
     gone.wait_log("this node is not a member of the cluster anymore", 60)
     assert gone.wait_exit() == ExitCode.IDENTITY_LOST

@@ -22,7 +22,6 @@ from tests.support.third_party.docker_engine import IMAGE, CurrentEngine, Docker
 
 pytestmark = [
     pytest.mark.docker,
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(missing_current()), reason=missing_current() or "an engine can be started"),
 ]

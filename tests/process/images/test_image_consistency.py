@@ -24,7 +24,6 @@ from tests.support.waiting import scaled, wait_until
 REGISTRY = shutil.which("docker-registry")
 pytestmark = [
     pytest.mark.docker,
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started"),
 ]

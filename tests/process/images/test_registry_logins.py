@@ -13,16 +13,17 @@ from typing import NamedTuple
 
 import pytest
 
+from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from tests.support.fakes.registry import PASSWORD, USER, Registry, credentials, one_registry
 from tests.support.hosts.ports import free_port
-from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
+from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment, run_swarmctl
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party.docker_engine import DockerEngine, docker_engine, missing
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
+    pytest.mark.ci,
     pytest.mark.docker,
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started"),
 ]
@@ -48,6 +49,15 @@ class Cluster(NamedTuple):
 
     def log_in(self, address: str, password: str, *flags: str) -> subprocess.CompletedProcess[str]:
         return self.run("registry", "login", "-u", USER, "--password-stdin", *flags, address, text=f"{password}\n")
+
+    def store_login(self, address: str, password: str) -> None:
+        """Log in without the cost of a process."""
+        with self.manager.client() as client:
+            assert not client.registries.login(address, USER, password).problem
+
+    def list_logins(self) -> dict[str, RegistryLogin]:
+        with self.manager.client() as client:
+            return {each.registry: each for each in client.registries.list()}
 
     def create_on_worker(self, name: str, image: str, *flags: str) -> None:
         placement = ("--constraint", "node.hostname==w", "--restart-delay", "1s")
@@ -98,11 +108,11 @@ def registry() -> Iterator[Registry]:
 
 def test_unchecked_login_replaces_stored_one_only_with_force(cluster: Cluster) -> None:
     with one_registry() as registry:
-        assert cluster.log_in(registry.address, PASSWORD).returncode == 0
-    stored = cluster.manager.swarmctl("registry", "ls", "--json")
+        cluster.store_login(registry.address, PASSWORD)
+    stored = cluster.list_logins()
     unchecked = cluster.log_in(registry.address, "typo")
     assert (unchecked.returncode, "--force" in unchecked.stderr) == (1, True)
-    assert cluster.manager.swarmctl("registry", "ls", "--json") == stored
+    assert cluster.list_logins() == stored
     assert "unchecked" in cluster.log_in(registry.address, "typo", "--force").stdout
 
 
@@ -112,7 +122,7 @@ def test_login_is_stored_only_if_registry_accepts_it(cluster: Cluster, uses_toke
         rejected = cluster.log_in(registry.address, "wrong")
         assert (rejected.returncode, rejected.stdout) == (1, "")
         assert "rejected the login" in rejected.stderr
-        assert registry.address not in cluster.manager.swarmctl("registry", "ls")
+        assert not cluster.list_logins()
         accepted = cluster.log_in(f"http://{registry.address}/v2/", PASSWORD)
         assert (accepted.returncode, accepted.stderr) == (0, "")
         assert cluster.log_in(registry.address, "wrong").returncode == 1
@@ -129,12 +139,13 @@ def test_login_is_stored_with_warning_when_registry_is_unreachable(cluster: Clus
 
 
 def test_renewed_login_reaches_service_that_is_failing_to_pull(cluster: Cluster, registry: Registry) -> None:
-    cluster.log_in(registry.address, PASSWORD).check_returncode()
+    cluster.store_login(registry.address, PASSWORD)
     registry.expire()
     cluster.create_on_worker("renewed", registry.push_server("shop/web:1", "renewed"))
     cluster.wait_for_failed_pull("renewed")
-    wait_until(lambda: f"swarmctl registry login {registry.address}" in cluster.run("why", "renewed").stdout, "why")
-    cluster.log_in(registry.address, password := registry.issue_password()).check_returncode()
+    why = ("-s", cluster.manager.control_socket, "why", "renewed")
+    wait_until(lambda: f"swarmctl registry login {registry.address}" in run_swarmctl(*why).stdout, "why")
+    cluster.store_login(registry.address, password := registry.issue_password())
     cluster.wait_for_version("renewed")
     output = cluster.manager.swarmctl("service", "inspect", "renewed") + "\n".join(cluster.manager.lines)
     assert password not in output
@@ -202,7 +213,7 @@ def test_login_in_node_configuration_is_read_for_each_pull(cluster: Cluster, reg
 
 
 def test_expired_login_does_not_block_public_image(cluster: Cluster, registry: Registry) -> None:
-    cluster.log_in(registry.address, PASSWORD).check_returncode()
+    cluster.store_login(registry.address, PASSWORD)
     registry.expire()
     registry.is_public = True
     cluster.create_on_worker("public", registry.push_server("shop/web:1", "public"))

@@ -18,7 +18,6 @@ from tests.support.waiting import scaled, wait_until
 MISSING = docker_engine.missing_current() or overlay_hosts.missing()
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.process,
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(MISSING), reason=MISSING),
 ]

@@ -1,4 +1,4 @@
-"""Tests images, volumes, and databases on workers behind separate home routers."""
+"""Tests volumes and databases on workers behind separate home routers."""
 
 from __future__ import annotations
 
@@ -18,14 +18,6 @@ from tests.support.waiting import wait_until
 pytestmark = [*MARKS, pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")]
 
 DATA = Random(1).randbytes(5 << 20)
-STACK = """
-services:
-  web:
-    x-driver: process
-    build: .
-    command: sleep 1000000
-    deploy: {mode: global, update_config: {monitor: 100ms}}
-"""
 
 
 @pytest.fixture(scope="module")
@@ -37,15 +29,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatCluster]:
 
 def get_volume(cluster: NatCluster, node: str, name: str) -> Path:
     return cluster.nodes[node].state_dir / "worker/volumes" / name
-
-
-def test_uploaded_image_reaches_every_site(cluster: NatCluster, tmp_path: Path) -> None:
-    (tmp_path / "stack.yaml").write_text(STACK)
-    (tmp_path / "payload").write_bytes(DATA)
-    cluster.swarmctl("stack", "deploy", "-q", "-c", str(tmp_path / "stack.yaml"), "shop")
-    for node in cluster.nodes.values():
-        assert next(node.state_dir.rglob("payload")).read_bytes() == DATA
-    cluster.swarmctl("stack", "rm", "shop")
 
 
 def test_volume_is_moved_backed_up_and_restored_between_sites(cluster: NatCluster, tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from tests.support.hosts.rented_servers import RentedServer, missing, rented_ser
 from tests.support.hosts.workstation import Workstation
 from tests.support.nodes.nat_cluster import TASK, write_certificate
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(750)]
+pytestmark = [pytest.mark.vm, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(750)]
 
 OWN_NETWORK = "/proc/thread-self/ns/net"
 ROUTER = """

@@ -1,19 +1,29 @@
-"""Tests published ports and overlay networks with a public manager and two workers behind separate home routers."""
+"""Tests images, published ports, and overlay networks with a public manager and two workers behind home routers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import permutations
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from tests.support.clients.named_task_client import DOMAIN
 from tests.support.nodes.nat_cluster import MARKS, NatCluster, nat_cluster, write_certificate
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.ci, *MARKS]
 
 HOMES = ("attic", "barn")
+DATA = Random(1).randbytes(5 << 20)
+STACK = """
+services:
+  web:
+    x-driver: process
+    build: .
+    command: sleep 1000000
+    deploy: {mode: global, update_config: {monitor: 100ms}}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -21,6 +31,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NatCluster]:
     with nat_cluster(tmp_path_factory.mktemp("nat")) as started:
         started.add_homes(*HOMES)
         yield started
+
+
+def test_uploaded_image_reaches_every_site(cluster: NatCluster, tmp_path: Path) -> None:
+    (tmp_path / "stack.yaml").write_text(STACK)
+    (tmp_path / "payload").write_bytes(DATA)
+    cluster.swarmctl("stack", "deploy", "-q", "-c", str(tmp_path / "stack.yaml"), "shop")
+    for node in cluster.nodes.values():
+        assert next(node.state_dir.rglob("payload")).read_bytes() == DATA
+    cluster.swarmctl("stack", "rm", "shop")
 
 
 def test_every_node_serves_https_tcp_and_udp_ports_of_worker_behind_nat(cluster: NatCluster, tmp_path: Path) -> None:
@@ -45,3 +64,7 @@ def test_sites_with_equal_private_addresses_share_overlay_network_without_task_o
             cluster.get_published_route(node, target).wait_until_served()
             cluster.get_published_route(node, target, is_udp=True).wait_until_served()
     assert cluster.find_relay() == "vps"
+
+    cluster.lab.change_address(cluster.routers["attic"])
+    for route in (cluster.get_published_route("vps", "attic"), cluster.get_overlay_route("barn", "attic")):
+        route.wait_until_served(30)

@@ -19,7 +19,7 @@ from tests.support.fakes.scripted_dispatcher import task_id
 from tests.support.running import run_async
 from tests.support.third_party.docker_engine import IMAGE, DockerEngine, docker_engine, missing
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = pytest.mark.docker
 ADDRESS = "10.214.7.20"
 BACK = Network(
     id=NetworkId("back"),

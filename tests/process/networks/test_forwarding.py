@@ -18,7 +18,7 @@ from tests.support.hosts.netns import unavailable_reason
 from tests.support.hosts.own_network import in_network
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.netns]
 HOST_NAMESPACE, LEFT, RIGHT, LATE = (f"swb{os.getpid()}-{name}" for name in ("between", "left", "right", "late"))
 NUMBERS = {LEFT: 1, RIGHT: 2, LATE: 3}
 

@@ -29,7 +29,7 @@ from tests.support.hosts.own_network import in_network
 from tests.support.nodes.data_plane import route
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 PORT, TASK_PORT, FORWARDED_PORT = 8080, 7000, 2000
 TASK = "10.0.1.12"
 TIMEOUT_S = scaled(20)

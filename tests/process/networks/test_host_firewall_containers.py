@@ -18,7 +18,7 @@ from tests.support.third_party import docker_engine
 from tests.support.third_party.docker_engine import IMAGE, IptablesEngine
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.timeout(600)]
 
 PORTS = {"ingress": 8080, "host": 8090, "nft": 8100}
 OPTIONS = {"ingress": "mode=ingress", "host": "mode=host", "nft": "plane=nft"}

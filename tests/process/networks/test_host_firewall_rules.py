@@ -30,7 +30,7 @@ from tests.support.hosts.netns import BridgedHosts
 from tests.support.hosts.own_network import in_network
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
 Target = tuple[int, Protocol, int]
 """An IP version, a protocol, and a port."""

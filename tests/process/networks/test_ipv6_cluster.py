@@ -12,7 +12,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.timeout(150)
 
 
 def has_ipv6() -> bool:

@@ -22,7 +22,7 @@ from tests.support.paths import ROOT
 from tests.support.running import run_async
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 UNPRIVILEGED_UID = 65534
 AS_UNPRIVILEGED = ("setpriv", f"--reuid={UNPRIVILEGED_UID}", f"--regid={UNPRIVILEGED_UID}", "--clear-groups")
 SERVER_SCRIPT = """

@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.running import RUN_S, run_async
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.netns, pytest.mark.process]
+pytestmark = pytest.mark.netns
 SIMULATED_HOST = (
     "unshare",
     "--mount",

@@ -6,15 +6,11 @@ import socket
 import struct
 from pathlib import Path
 
-import pytest
-
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.data_plane import HOST
 from tests.support.nodes.swarm import Swarm
 from tests.support.third_party.servers import fetch_text
 from tests.support.waiting import scaled, wait_until
-
-pytestmark = pytest.mark.process
 
 
 def test_node_serves_discovery_and_dns_on_configured_addresses(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from tests.support.third_party import docker_engine
 from tests.support.third_party.docker_engine import IMAGE
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.timeout(300)]
 SERVE = "echo {} >/tmp/index.html; exec httpd -f -p 80 -h /tmp"
 
 

@@ -29,7 +29,7 @@ from tests.support.hosts.own_network import in_network
 from tests.support.waiting import scaled
 
 TIMEOUT_S = scaled(20)
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(24 * TIMEOUT_S)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(24 * TIMEOUT_S)]
 BLOCKED_TIMEOUT_S = 0.5
 """How long to wait before concluding that a packet was blocked."""
 CHALLENGE_INTERVAL_S = 1.0

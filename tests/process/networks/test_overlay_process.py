@@ -51,7 +51,7 @@ from tests.support.hosts.own_network import in_network
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 HOST, PORT = "10.0.0.1", 4242
 LEADER = ManagerPeer(node_id=NodeId("m1"), addr=f"{HOST}:{PORT}", certificate=b"m1")
 WIDE = tuple(

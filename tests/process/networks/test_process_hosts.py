@@ -12,7 +12,6 @@ from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
 from tests.support.components.process_tasks import ProcessDriverHarness, bundle_of, logged, run, text_of
 from tests.support.running import run_async
 
-pytestmark = pytest.mark.process
 LOOKUP_COMMAND = "getent ahostsv4 redis | head -n1"
 
 

@@ -23,7 +23,7 @@ from tests.support.hosts.ssh_machine import SshMachine
 from tests.support.nodes.swarm import SUPERVISOR, SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 
 HOST, ROUTER, USER = range(3)
 PRIVATE, PUBLIC = "10.77.0.1", "203.0.113.7"

@@ -31,7 +31,7 @@ from tests.support.third_party import docker_engine, rootfs
 from tests.support.third_party.docker_engine import IMAGE, IptablesEngine
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.docker, pytest.mark.netns, pytest.mark.timeout(600)]
 
 NODES, OUTSIDE = range(3), 3
 SERVE = ("sh", "-c", "echo ok >/tmp/index.html; exec httpd -f -p ${PORT:-80} -h /tmp")

@@ -24,7 +24,7 @@ from tests.support.nodes.swarm import Swarm
 from tests.support.third_party.traefik import QUIET, Traefik, needs_traefik, traefik
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
 
 HOST = "127.0.0.1"
 PAGE = "import http.server as h, os; h.test(h.SimpleHTTPRequestHandler, port=int(os.environ['PORT']), bind='127.0.0.1')"

@@ -29,7 +29,7 @@ from tests.support.hosts.own_network import in_network
 from tests.support.nodes.swarm import SUPERVISOR, Swarm, SwarmNode
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 
 MANAGER, WORKER, ROUTER = range(3)
 VPN_ADDRESSES, VPN_PORT, MTU = ("100.99.0.1", "100.99.0.2"), 51820, 1280

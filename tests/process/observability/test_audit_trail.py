@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.nodes.swarm import Swarm, SwarmNode
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 
 def assert_full_history(node: SwarmNode) -> None:

@@ -6,11 +6,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
-
 from tests.support.nodes.swarm import Swarm, run_supervisor
-
-pytestmark = pytest.mark.process
 
 
 def run_doctor(*args: str) -> tuple[int, list[dict[str, str]]]:

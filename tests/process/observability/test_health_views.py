@@ -19,7 +19,7 @@ from tests.support.nodes.faulty_cluster import FaultyCluster, Views, faulty_clus
 from tests.support.third_party import docker_engine
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
 
 NATIVE = "--driver process --isolation none --restart-delay 1s"
 ON_MANAGER, ON_WORKER = (f"{NATIVE} --constraint node.hostname=={name}" for name in ("m1", "w1"))
@@ -204,7 +204,7 @@ SERVICE_FAULTS = (
         "remove the port's maintenance option",
         before=[fix_application],
         inject=[FaultyCluster.send_requests],
-        repair=[f"service update --detach --publish-add {HTTP_PORT} {{name}}"],
+        repair=[f"service update --detach --drop-settings --publish-add {HTTP_PORT} {{name}}"],
     ),
     Fault(
         "no-login-service",

@@ -14,8 +14,6 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
-
 
 def read(address: str, path: str = "/metrics") -> str:
     with urllib.request.urlopen(f"http://{address}{path}", timeout=scaled(30)) as reply:

@@ -16,7 +16,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.third_party.servers import fetch_text
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 SERVICE = ("--name", "web", "--driver", "process", "--isolation", "none", "--replicas", "3", "--metric", "jobs=echo 42")
 SERVER = ("--", sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "{{.Task.Port}}")

@@ -25,7 +25,6 @@ from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environm
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
 RSYSLOGD = find_command_path("rsyslogd")
 
 

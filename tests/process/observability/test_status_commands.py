@@ -14,7 +14,7 @@ from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 TIMERS = {"swarmbus.agent.core.status_commands:GRACE_S": 1.0, "swarmbus.agent.shell.status_commands:INTERVAL_S": 0.3}
 LAG = {"code": "lag", "message": "the archive\n\x1b[31mlags", "remedy": "add a disk"}

@@ -16,7 +16,6 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
 Span = tuple[str, str, bytes]
 """The process, span name, and trace ID."""
 

@@ -15,7 +15,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.third_party.servers import fetch_text, running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 HOST = "127.0.0.1"
 NATIVE = ("--driver", "process", "--isolation", "none")

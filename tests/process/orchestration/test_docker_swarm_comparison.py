@@ -16,7 +16,7 @@ from tests.support.hosts.debian_packages import ensure_installed
 from tests.support.hosts.own_network import enter_network
 from tests.support.third_party import docker_engine
 
-pytestmark = [pytest.mark.docker, pytest.mark.process, pytest.mark.netns, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.timeout(1800)]
 CONCURRENT_STACKS = (5, 9)
 """On Docker Swarm and on swarmbus, whose stacks mostly wait for their verification."""
 SLOWEST = ("chat-bot", "no-restart", "setup-script", "analytics", "git-forge", "social-network", "warm-up")

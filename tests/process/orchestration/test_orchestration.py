@@ -15,7 +15,7 @@ from swarmbus.kit.model.status.issues import Issue
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 
 def lines(node: SwarmNode, service: str) -> list[str]:

@@ -14,7 +14,7 @@ from swarmbus.kit.model.states import TaskState
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 
 def test_rebalance_moves_tasks_to_new_node(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ SHORT_STALLS = {
 """A stall still lasts long enough to be logged, and to cost the leadership."""
 LONG_PAUSE = {"swarmbus.dispatcher.core.safe_mode:PAUSE_FIRST_S": 600.0}
 """After the pause, the dispatcher tries normal mode again, and a test's next command would meet the failure."""
-pytestmark = [pytest.mark.process, pytest.mark.timeout(3 * SAFE_MODE_S)]
+pytestmark = [pytest.mark.timeout(3 * SAFE_MODE_S), pytest.mark.crashes("ZeroDivisionError")]
 
 
 @pytest.fixture(scope="module")

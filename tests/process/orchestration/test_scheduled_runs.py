@@ -12,7 +12,7 @@ from swarmbus.kit.errors import SwarmError
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 PERIOD_S = 3
 

@@ -6,12 +6,9 @@ import json
 from collections import Counter
 from pathlib import Path
 
-import pytest
-
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 
-pytestmark = pytest.mark.process
 STACK = """
 services:
   web: {x-driver: process, command: sleep 1000, deploy: {replicas: 3}}

@@ -22,7 +22,7 @@ from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change users")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change users")]
 
 SITECUSTOMIZE = """
 import os, sys

@@ -34,7 +34,7 @@ services:
     depends_on: {db: {condition: service_healthy}, release: {condition: service_completed_successfully}}
     healthcheck: {test: [TCP, "80"], interval: 1s, start_period: 60s}
     deploy: {placement: {constraints: [node.hostname==n2]}, update_config: {order: start-first, monitor: 1s}}
-volumes: {data: {}}
+volumes: {data: {x-pin: false}}  # With a pinned volume, the old task would stop first.
 """
 APP = r"""
 import http.server, os, socket, sys, urllib.parse
@@ -118,12 +118,12 @@ def test_app_share_gives_operators_application_without_failed_request(tmp_path: 
         assert servers == {each.id for name in ("blog_db", "cache") for each in admin.services.tasks(name)}
 
         source = shutil.move(source, tmp_path / "clone")
-        assert "nothing to do" in run("deploy --dry-run", "ci")
         run("run blog mv /data/kept /data/moved", "ci")
         assert cluster.sql("blog_db", "select current_user", user="ci") == "app"
         assert run("db connect cache get migrations", "ci").startswith("2\n")
         run("exec blog_db true", "ci", code=7)
         assert "uploading" not in deploy("v2", "ci")
+        assert "nothing to do" in run("deploy --dry-run", "ci")
         run("stack rollback --stable=0s --to 1 blog", "ci")
         assert get_page() == "v1 red 2"
         run("stack rollback --stable=0s --to 2 blog")

@@ -21,7 +21,7 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.data_plane import HOST, NODE, NamedTask, backend, plane, route, tasks
 from tests.support.running import run_async
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 OTHER_HOST = "127.0.0.2"
 DAEMON = """
 import os, signal, socket, sys

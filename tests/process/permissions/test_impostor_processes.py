@@ -28,7 +28,7 @@ from tests.support.components.taskd_harness import TaskdHarness, run
 from tests.support.nodes.data_plane import CLUSTER, make_run_dir
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 UNPRIVILEGED_UID = 65534
 CONTAINER = ("unshare", "--pid", "--fork", "--kill-child")
 WAIT = "echo ready; read line"

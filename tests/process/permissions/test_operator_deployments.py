@@ -19,7 +19,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.netns, pytest.mark.timeout(300)]
 
 STACK = """
 name: site

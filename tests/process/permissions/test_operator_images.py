@@ -16,7 +16,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party import docker_engine
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.netns, pytest.mark.timeout(600)]
 
 
 def test_pushed_image_runs_only_in_its_own_stack(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 SENSITIVE = "hunter2"
 FULL_CONTAINER = ContainerSpec(

@@ -22,7 +22,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 Managers = tuple[SwarmNode, SwarmNode]
 
 

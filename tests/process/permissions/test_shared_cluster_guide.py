@@ -26,7 +26,7 @@ from tests.support.third_party import docker_engine
 from tests.support.third_party.pebble import Pebble, pebble
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
 GUIDE = ROOT / "docs" / "get-started" / "team-cluster.md"
 ENGINE = """#!/bin/sh

@@ -97,7 +97,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 MARK = "zanzibar"
 LOG_SCRIPT = f"import signal; print('{MARK} is written', flush=True); signal.pause()"
 

@@ -24,7 +24,7 @@ from swarmbus.supervisor.shell.layout import Layout
 from tests.support.components.process_tasks import NODE, ProcessDriverHarness, bundle_of, logged, run, text_of
 from tests.support.oracles.file_access import NOBODY, list_accessible_paths
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 both_modes = pytest.mark.parametrize("has_sandbox", [True, False], ids=["sandbox", "no-sandbox"])
 DATA = (Mount(type=MountType.VOLUME, source="notes", target="/data"),)
 WRITE = 'echo row >"$SWARMBUS_VOLUME_NOTES/marker" && echo own >file && mv file "$PWD/moved" && echo written'

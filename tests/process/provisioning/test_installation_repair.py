@@ -12,7 +12,7 @@ from tests.support.fakes.unit_keeper import install_systemd
 from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900), pytest.mark.skipif(MISSING != "", reason=MISSING)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900), pytest.mark.skipif(MISSING != "", reason=MISSING)]
 PYTHON = Path(sys.executable).resolve()
 USE_SYSTEM_PYTHON = f"""
 cd /opt/swarmbus
@@ -29,6 +29,7 @@ for path in /usr/lib/python3.* {sys.base_prefix}/lib/python3.*; do mount -t tmpf
 FIREWALLD = "table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10; reject; }; }"
 
 
+@pytest.mark.slow
 def test_upgraded_node_outlives_system_python_and_is_repaired_without_it(tmp_path: Path) -> None:
     with SshMachine(tmp_path / "m1", "m1") as host:
         host.swarmctl("init", "m1", "--", "--hostname", "shop", "--listen-remote-api", free_remote_api())

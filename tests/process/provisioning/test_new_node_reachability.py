@@ -27,7 +27,7 @@ from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 
 REASON = MISSING or unavailable_reason()
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900), pytest.mark.skipif(REASON != "", reason=REASON)]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(REASON != "", reason=REASON)]
 LEADER = Node(
     id=NodeId("m1"),
     description=NodeDescription(hostname="m1"),

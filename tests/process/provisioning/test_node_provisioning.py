@@ -27,7 +27,7 @@ from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.swarm import SWARMCTL, Swarm, clean_environment
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING)]
+pytestmark = [pytest.mark.skipif(MISSING != "", reason=MISSING)]
 needs_sudo = pytest.mark.skipif(shutil.which("sudo") is None, reason="needs Debian's sudo")
 TOKEN = "SWMTKN-1-of-this-test"
 PROGRAMS = {
@@ -178,7 +178,7 @@ def test_missing_packages_are_reported_with_effect_and_command(installed: SshMac
     installed.run("mount --bind /dev/null $(command -v nft); touch /run/no-mirror")
     install_packages(RemoteHost("m3"), lines.append)
     assert lines[0].startswith("warning: cannot install nftables: `apt-get update`: no mirror answers")
-    assert "task ports are open" in lines[1]
+    assert "ports of native processes are open" in lines[1]
     assert "run `apt-get update && apt-get install -y --no-remove nftables` as root" in lines[2]
 
 

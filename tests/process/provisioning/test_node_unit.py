@@ -13,7 +13,7 @@ from tests.support.fakes.unit_keeper import install_systemd
 from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(MISSING != "", reason=MISSING), pytest.mark.timeout(600)]
 STATE = "/var/lib/shop"
 SUPERVISOR = "timeout 100 /opt/swarmbus/bin/supervisor"
 RECORD = "/etc/systemd/system/swarmbus.service.d/swarmbus-node.conf"

@@ -15,7 +15,7 @@ import pytest
 from swarmbus.operations.provision import remote_python
 from swarmbus.operations.provision.remote_python import find_python_to_copy, keep_python, read_manifest
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 PROGRAM = "import bz2, ctypes, hashlib, lzma, pyexpat, sqlite3, ssl, sys, zlib; print(sys.prefix)"
 
 

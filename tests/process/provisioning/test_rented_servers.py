@@ -18,7 +18,7 @@ from tests.support.nodes.installed_nodes import export_previous_release
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.vm, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(1500)]
 
 RELEASE_WITH_DROP_IN = "ff810a46"
 DROP_IN = "/etc/systemd/system/swarmbus.service.d/delegate.conf"

@@ -27,7 +27,7 @@ from tests.support.third_party.package_mirror import serve_package_mirror
 from tests.support.waiting import scaled, wait_until
 
 SKIP_REASON = missing() or MISSING or ("" if shutil.which("minio") else "run `make test-deps` for MinIO")
-pytestmark = [pytest.mark.process, pytest.mark.skipif(SKIP_REASON != "", reason=SKIP_REASON), pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.vm, pytest.mark.skipif(SKIP_REASON != "", reason=SKIP_REASON), pytest.mark.timeout(3600)]
 
 PORTS = {f"todo{number}": 8080 + number for number in range(1, 6)}
 REBUILT = "todo1"

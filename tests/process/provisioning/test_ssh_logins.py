@@ -29,7 +29,6 @@ from tests.support.running import run_async
 from tests.support.waiting import scaled
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(MISSING != "" or not shutil.which("sudo"), reason=MISSING or "needs sudo"),
 ]
 

@@ -13,7 +13,7 @@ from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(MISSING != "", reason=MISSING), pytest.mark.timeout(900)]
 STATE = "/var/lib/swarmbus"
 FILES = "find /opt /etc/default /var/lib /usr/local/bin /run/swarmbus /run/unit/link 2>/dev/null | sort"
 
@@ -55,6 +55,7 @@ def test_uninstall_of_last_manager_needs_confirmation_and_keeps_volumes(host: Ss
     assert host.run(FILES) == before
 
 
+@pytest.mark.slow
 def test_host_that_left_creates_no_cluster_at_boot_and_uninstall_demotes_manager(
     host: SshMachine, tmp_path: Path
 ) -> None:

@@ -16,7 +16,6 @@ from tests.support.third_party import language_runtimes
 from tests.support.third_party.python_trees import INTERPRETER, uv_environment
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(900),
     pytest.mark.skipif(MISSING != "" or not shutil.which("sudo"), reason=MISSING or "needs sudo"),
     pytest.mark.skipif(not find_uv(), reason="needs uv"),

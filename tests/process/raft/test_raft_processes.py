@@ -15,19 +15,21 @@ from tests.support.nodes import full_raft
 from tests.support.nodes.raft_processes import RaftNode, RaftProcesses
 from tests.support.oracles.store_writer import Writer, assert_members_have_writes
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 
 async def restart(nodes: list[RaftNode]) -> None:
     await asyncio.gather(*(node.start() for node in nodes))
 
 
-def test_acknowledged_writes_survive_killing_leader_and_all_members(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_joins_kills_and_graceful_stop(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with RaftProcesses(tmp_path) as cluster:
-            await cluster.grow("a", "b", "c")
+            await cluster.grow("a")
             writer = Writer(cluster, "w")
             writing = asyncio.ensure_future(writer.run())
+            await writer.wait_for(100)
+            await cluster.grow("b", "c")
             await writer.wait_for(200)
             leader = await cluster.leader()
             await leader.kill()
@@ -40,30 +42,6 @@ def test_acknowledged_writes_survive_killing_leader_and_all_members(tmp_path: Pa
             writer.stop()
             await writing
             await assert_members_have_writes(cluster, writer.acknowledged)
-
-    asyncio.run(scenario())
-
-
-def test_member_joins_over_encrypted_connection_during_writes(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with RaftProcesses(tmp_path) as cluster:
-            await cluster.grow("a")
-            writer = Writer(cluster, "w")
-            writing = asyncio.ensure_future(writer.run())
-            await writer.wait_for(100)
-            await cluster.grow("b", "c")
-            await writer.wait_for(100)
-            writer.stop()
-            await writing
-            await assert_members_have_writes(cluster, writer.acknowledged)
-
-    asyncio.run(scenario())
-
-
-def test_graceful_stop_transfers_leadership_and_exits_with_zero(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with RaftProcesses(tmp_path) as cluster:
-            await cluster.grow("a", "b", "c")
             leader = await cluster.leader()
             assert await leader.stop() == 0
             assert (await cluster.leader()) is not leader

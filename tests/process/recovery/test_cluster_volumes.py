@@ -24,7 +24,6 @@ from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.docker,
     pytest.mark.timeout(900),
     pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started"),

@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from swarmbus.kit.model.states import TaskState
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.lost_cluster import HOST, MARKS, Shop, is_backed_up, run
 from tests.support.third_party.minio import run_minio
 from tests.support.waiting import wait_until
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.ci, *MARKS]
 
 
 def test_recovery_kit_restores_lost_cluster_after_harmless_rehearsal(tmp_path: Path) -> None:

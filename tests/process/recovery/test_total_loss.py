@@ -33,7 +33,6 @@ REASON = MISSING or docker_engine.missing() or database_cluster.missing()
 pytestmark = [
     pytest.mark.system,
     pytest.mark.netns,
-    pytest.mark.process,
     pytest.mark.timeout(1200),
     pytest.mark.skipif(REASON != "", reason=REASON),
 ]

@@ -12,7 +12,6 @@ from tests.support.nodes.released_site import ReleasedSite
 from tests.support.nodes.swarm import Swarm, SwarmNode
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(unavailable_reason()), reason="needs network namespaces"),
 ]

@@ -20,7 +20,6 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
 FILE = """
 services:
   web:

@@ -18,7 +18,6 @@ from tests.support.fakes.registry import PASSWORD, USER, one_registry
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(300),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

@@ -12,7 +12,6 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
 TIMERS = {**SHORT_CRASH_WATCH, "swarmbus.dispatcher.core.orchestrator.stack_expiry:VOLUME_REPORT_S": scaled(10.0)}
 FILE = """
 services:

@@ -15,7 +15,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.oracles.plan_count import recorded_plans
 from tests.support.waiting import scaled
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 STACK = """
 services:
   web:

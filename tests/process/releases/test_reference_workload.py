@@ -13,7 +13,7 @@ from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.nodes.wired_swarm import WiredSwarm
 from tests.support.seeds import SEED
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1200)]
 
 
 @pytest.mark.docker

@@ -16,7 +16,7 @@ from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environm
 from tests.support.third_party.docker_engine import SwarmEngine, docker_engine
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 FAST = "update_config: {monitor: 0s}, rollback_config: {monitor: 0s}"
 

@@ -15,7 +15,6 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(600),
     pytest.mark.skipif(
         not all(map(shutil.which, ("curl", "hey", "redis-server"))), reason="needs curl, hey, and Redis"

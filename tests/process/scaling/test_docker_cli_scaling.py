@@ -18,7 +18,6 @@ from tests.support.third_party.docker_engine import IMAGE, docker_engine, missin
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.docker,
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started"),

@@ -22,7 +22,7 @@ from tests.support.nodes.scaled_website import (
 from tests.support.nodes.swarm import CLOCK, Swarm, SwarmNode, send
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 DELAY_S = 5
 AUTOSCALE = ("--target", "requests=3", "--scale-down-delay", f"{DELAY_S}s")

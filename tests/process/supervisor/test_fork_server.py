@@ -11,7 +11,7 @@ from swarmbus.operations.upgrade.discovery import discover_local_nodes
 from tests.shell.supervisor.test_fork_server_children import memory_contains
 from tests.support.nodes.swarm import Swarm, command_of, processes_of
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 
 def test_fork_server_and_children_have_own_names_and_no_supervisor_secrets(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.support.hosts.overlay_hosts import missing
 from tests.support.nodes.swarm import SUPERVISOR, Swarm, SwarmNode, clean_environment, command_of, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 
 SERVER = (
     "import os, socketserver as s; s.TCPServer(('', int(os.environ['PORT'])), s.BaseRequestHandler).serve_forever()"

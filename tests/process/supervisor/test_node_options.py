@@ -13,7 +13,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import SUPERVISOR, Swarm, clean_environment, run_supervisor, run_swarmctl
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 
 def test_node_remembers_options_with_relative_paths_and_stops_on_interrupt(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ new address.
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(150)]
 TASK = ("service", "create", "--name", "sleeper", "--driver", "process", "--", "sleep", "100000")
 
 
@@ -40,58 +41,51 @@ def start_failure(node: SwarmNode, *options: str) -> tuple[int, str]:
     return code, lines[0]
 
 
-def test_node_with_partly_written_identity_files_recovers_or_fails_without_new_identity(swarm: Swarm) -> None:
+def test_node_with_damaged_state_fails_without_changing_it_and_completes_interrupted_identity_swap(
+    swarm: Swarm,
+) -> None:
+    """Otherwise, the node could get a new identity, or create an empty cluster."""
     node = swarm.start("n1")
     node_id = node.status().node_id
     node.stop()
-    certificates = node.state_dir / "certificates"
-    (certificates / "swarm-node.crt").rename(certificates / ".swarm-node.crt")
-    node.start()
-    assert node.status().node_id == node_id, "the interrupted identity swap must be completed"
-    assert (certificates / "swarm-node.crt").exists()
-    node.stop()
-
-    for name, expected in (("swarm-node.key", "swarm-node.key"), ("swarm-root-ca.crt", "swarm-root-ca.crt")):
-        original = (certificates / name).read_bytes()
-        (certificates / name).unlink()
+    for name, content, expected_code, expected in (
+        ("certificates/swarm-node.key", None, ExitCode.LOCKED, "swarm-node.key"),
+        ("certificates/swarm-root-ca.crt", None, ExitCode.LOCKED, "swarm-root-ca.crt"),
+        ("certificates/swarm-node.crt", "half a certifica", ExitCode.STORE_DAMAGED, "certificate"),
+        ("state.json", "{", ExitCode.STORE_DAMAGED, "state.json is corrupt"),
+    ):
+        file = node.state_dir / name
+        saved = file.rename(node.state_dir / "saved")
+        if content:
+            file.write_text(content)
         code, message = start_failure(node)
-        assert code == ExitCode.LOCKED
+        assert code == expected_code, message
         assert expected in message
-        (certificates / name).write_bytes(original)
-    (certificates / "swarm-node.crt").write_text("half a certifica")
-    code, message = start_failure(node)
-    assert code == ExitCode.STORE_DAMAGED
-    assert "certificate" in message
+        saved.replace(file)
 
-
-def test_single_manager_with_missing_raft_store_fails_instead_of_creating_empty_cluster(swarm: Swarm) -> None:
-    node = swarm.start("n1")
-    node.stop()
-    moved_store = node.state_dir / "kept"
-    shutil.move(node.state_dir / "raft", moved_store)
-    (node.state_dir / "raft").mkdir(mode=0o700)
+    store = node.state_dir / "raft"
+    saved = store.rename(node.state_dir / "saved")
+    store.mkdir(mode=0o700)
     code, message = start_failure(node)
     assert code == ExitCode.STORE_DAMAGED
     assert "raft/ is empty" in message
-    shutil.rmtree(node.state_dir / "raft", ignore_errors=True)
-    shutil.move(moved_store, node.state_dir / "raft")
+    shutil.rmtree(store, ignore_errors=True)
+    saved.rename(store)
+
+    certificate = node.state_dir / "certificates" / "swarm-node.crt"
+    certificate.rename(certificate.with_name(".swarm-node.crt"))
     node.start()
-
-
-def test_node_fails_to_start_when_state_json_is_corrupt(swarm: Swarm) -> None:
-    node = swarm.start("n1")
-    node.stop()
-    (node.state_dir / "state.json").write_text("{")
-    code, message = start_failure(node)
-    assert code == ExitCode.STORE_DAMAGED
-    assert "state.json is corrupt" in message
+    assert node.status().node_id == node_id
+    assert certificate.exists()
 
 
 def test_force_new_cluster_keeps_services_and_tasks(swarm: Swarm) -> None:
     first = swarm.start("n1")
-    second, third = swarm.join("n2", role="manager"), swarm.join("n3", role="manager")
+    first.set_heartbeat()
     first.swarmctl(*TASK)
-    for node in (first, third, second):
+    second = swarm.join("n2", role="manager")
+    wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "both managers vote")
+    for node in (first, second):
         node.kill()
     second.start("--force-new-cluster")
     assert swarm.leader() is second
@@ -108,12 +102,18 @@ def test_force_new_cluster_keeps_services_and_tasks(swarm: Swarm) -> None:
     second.stop()
     second.start()
     assert swarm.leader() is second
-    swarm.join("n4", role="manager", via=second)
+    swarm.join("n3", role="manager", via=second)
     wait_until(lambda: second.swarmctl("node", "ls").count("Reachable") == 1, "another manager joined the new cluster")
 
 
-def test_nodes_reconnect_after_address_change(swarm: Swarm) -> None:
-    nodes = [swarm.start("n1"), swarm.join("n2", role="manager"), swarm.join("n3", role="manager"), swarm.join("n4")]
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[SwarmNode]]:
+    """Three managers and a worker, which each test leaves ready."""
+    with Swarm(tmp_path_factory.mktemp("nodes")) as swarm:
+        yield [swarm.start("n1"), swarm.join("n2", role="manager"), swarm.join("n3", role="manager"), swarm.join("n4")]
+
+
+def test_nodes_reconnect_after_address_change(nodes: list[SwarmNode]) -> None:
     names = {node.name for node in nodes}
     ids = [node.status().node_id for node in nodes]
     for node in nodes:
@@ -130,20 +130,17 @@ def test_nodes_reconnect_after_address_change(swarm: Swarm) -> None:
         assert status.raft_addr.rpartition(":")[2] == str(int(node.remote_api.rpartition(":")[2]) + 2)
 
 
-@pytest.mark.parametrize("role", ["manager", "worker"])
-def test_node_exits_with_error_when_state_directory_is_removed(swarm: Swarm, role: str) -> None:
+@pytest.mark.parametrize("index", [1, 3], ids=["manager", "worker"])
+def test_node_exits_with_error_when_state_directory_is_removed(nodes: list[SwarmNode], index: int) -> None:
     """Otherwise, it would accept tasks that can't start, and acknowledge writes that aren't stored."""
-    first = swarm.start("n1")
-    node = swarm.join("n2", role=role)
-    if role == "manager":
-        swarm.join("n3", role=role)  # two managers remain to form a quorum
+    first, node = nodes[0], nodes[index]
     node.state_dir.rename(node.state_dir.with_name("elsewhere"))
     assert node.wait_exit() == ExitCode.STORE_DAMAGED
     assert "is gone: it was removed or unmounted while the node was running" in "".join(node.lines)
     wait_until(
-        lambda: (ready_nodes := list_ready_hostnames(first)) and "n2" not in ready_nodes,
-        "the other nodes no longer list n2 as ready",
+        lambda: (ready_nodes := list_ready_hostnames(first)) and node.name not in ready_nodes,
+        "the other nodes no longer list it as ready",
     )
     node.state_dir.with_name("elsewhere").rename(node.state_dir)
     node.start()
-    wait_until(lambda: "n2" in list_ready_hostnames(first), "n2 is ready again with its restored files")
+    wait_until(lambda: node.name in list_ready_hostnames(first), "the node is ready again with its restored files")

@@ -39,7 +39,6 @@ from tests.support.nodes.swarm import (
 )
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
 TOKEN = build_join_token(compute_root_ca_digest(b"another root"), bytes(range(16)))
 
 
@@ -107,6 +106,7 @@ def test_join_address_without_token_creates_no_cluster(state_dir: Path) -> None:
     assert not state_dir.exists()
 
 
+@pytest.mark.ci
 def test_secrets_are_removed_from_world_readable_command_line(state_dir: Path, tmp_path: Path) -> None:
     key, pipe = format_unlock_key(bytes(range(32))), tmp_path / "token"
     os.mkfifo(pipe)

@@ -25,7 +25,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party.database_images import POSTGRES, SHOP, make_postgres_image, make_shop_image
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.process, pytest.mark.netns, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.timeout(1800)]
 FILES = (
     "find /opt /etc/default /var/lib /usr/local/bin /run/swarmbus /run/unit/link 2>/dev/null | grep -v /docker | sort"
 )

@@ -15,7 +15,7 @@ from tests.support.nodes.installed_nodes import export_previous_release
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.vm, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(600)]
 
 FORKING = "sh -c 'while :; do sleep 0.05; done'"
 LIMIT = "50000 100000\n"

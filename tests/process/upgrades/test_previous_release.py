@@ -2,50 +2,36 @@
 
 from __future__ import annotations
 
-import compileall
+import base64
+import http.client
 import os
 import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
+import bcrypt
 import pytest
-from msgspec.structs import replace
 
 from swarmbus import BlockingClient
-from swarmbus.addons.images.store import is_server_marked
-from swarmbus.client.credential import read_credential, save_credential
-from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.clients.http_load import HttpLoad
-from tests.support.fakes.registry import credentials
 from tests.support.hosts.ports import free_port
-from tests.support.nodes.installed_nodes import (
-    PREVIOUS_COMMIT,
-    InstalledSwarm,
-    export_previous_release,
-    mark_as_older,
-    run_release,
-)
-from tests.support.nodes.scaled_website import join_on_own_address
-from tests.support.nodes.swarm import SWARMCTL, Swarm, run_swarmctl
+from tests.support.nodes.installed_nodes import InstalledSwarm, mark_as_older, prepare_previous_release, run_release
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(1800),
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("restic"), reason="needs root and restic"),
 ]
 
-RELEASE_WITHOUT_REGISTRY_LOGINS = "ff810a46"
-RELEASE_WITHOUT_DESCRIPTION_UPDATES = "34a673b1"
-RELEASE_WITHOUT_LEADER_PERMISSIONS = "0da27877"
 WEB_TASK = ROOT / "tests/support/programs/web_task.py"
-LONG_RUNNING = ("web", "db", "images", "app_main")
+LONG_RUNNING = ("web", "files", "images", "app_main")
 STACK = """
 services:
   main:
@@ -71,17 +57,25 @@ with BlockingClient(sys.argv[1]) as client:
 
 
 class MixedCluster:
-    """A cluster in which the previous release created a website, an uploaded application, and a backup job."""
+    """A cluster in which the previous release created a website, an uploaded application, and a file server.
+
+    The file server has a password, and a pinned volume with a backup job.
+    """
 
     def __init__(self, swarm: InstalledSwarm, previous: Path, directory: Path) -> None:
-        self.swarm, self.port = swarm, free_port()
+        self.swarm, self.port, self._files_port = swarm, free_port(), free_port()
         self._directory = directory
         self._volumes = swarm.state_dir(swarm.names[-1]) / "worker" / "volumes"
+        self._constraint = f"node.hostname=={swarm.names[-1]}"
         create = ("service", "create", "-d", "--driver", "process")
         server = ("--publish", f"{self.port}:80", "--", sys.executable, str(WEB_TASK), "{{.Task.Port}}", "v1")
         swarm.swarmctl(*create, "--name", "web", "--mode", "global", *server, source=previous)
-        volume = ("--constraint", f"node.hostname=={swarm.names[-1]}", "--mount", "type=volume,source=data,target=/d")
-        swarm.swarmctl(*create, "--name", "db", *volume, "--", "sleep", "100000", source=previous)
+        (directory / "users").write_bytes(b"ada:" + bcrypt.hashpw(b"right", bcrypt.gensalt(4)))
+        swarm.swarmctl("secret", "create", "users", str(directory / "users"), source=previous)
+        volume = ("--constraint", self._constraint, "--mount", "type=volume,source=data,target=/d")
+        port = ("--publish", f"published={self._files_port},target=80,basic-auth=users")
+        server = ("--", sys.executable, "-m", "http.server", "--directory", "/d", "{{.Task.Port}}")
+        swarm.swarmctl(*create, "--name", "files", *volume, *port, *server, source=previous)
         self.deploy("first", previous)
         wait_until(lambda: len(self.tasks()) == 3 * len(swarm.names) + 1, "all tasks run")
         swarm.swarmctl("volume", "pin", "--force", "data", swarm.names[-1], source=previous)
@@ -94,15 +88,8 @@ class MixedCluster:
         return {task.id: task.status.pid for task in tasks if task.status.state is TaskState.RUNNING}
 
     def upgrade(self, name: str, source: Path) -> None:
-        """Upgrade a node with the swarmctl from ``source``, and verify that it runs that release with the same tasks.
-
-        Only the node's image store may be replaced, because that of version 0.4.0 evicts needed images.
-        """
-        before, stores = self.tasks(), self.tasks(("images",))
-        directories = {task: self.swarm.state_dir(name) / "worker" / "process" / task / "work" for task in stores}
-        stopped = [
-            x for x, work in directories.items() if source == ROOT and work.exists() and not is_server_marked(work)
-        ]
+        """Upgrade a node with the swarmctl from ``source``, and verify that it runs that release with the same tasks."""
+        before = self.tasks()
         digest = compute_package_digest(source / "swarmbus")
         assert self.swarm.read_running_digest(name) != digest, "the upgrade would change nothing"
         self.swarm.swarmctl("node", "upgrade", name, source=source)
@@ -111,11 +98,28 @@ class MixedCluster:
             lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
             "every node has registered with the current leader",
         )
-        for task in stopped:
-            del before[task]
-        wait_until(lambda: len(self.tasks(("images",)).keys() - stopped) == len(stores), "every image store runs")
-        assert self.tasks() == before | self.tasks(("images",))
+        assert self.tasks() == before
         assert all(Path("/proc", str(pid)).exists() for pid in before.values())
+
+    def check_files(self, content: str) -> None:
+        """Check that every node serves the volume's file, but only to a client with the password."""
+        for address in self.swarm.addresses:
+            wait_until(lambda address=address: self._fetch_file(address, b"right") == (200, content), "it is served")
+            assert self._fetch_file(address, b"wrong")[0] == 401
+            assert self._fetch_file(address, b"")[0] == 401
+
+    def _fetch_file(self, address: str, password: bytes) -> tuple[int, str]:
+        headers = {"Authorization": b"Basic " + base64.b64encode(b"ada:" + password)} if password else {}
+        with closing(http.client.HTTPConnection(address, self._files_port, timeout=scaled(30))) as connection:
+            connection.request("GET", "/file", headers=headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def remove_constraint(self) -> None:
+        """Replace the file server's task with one that only the volume's pin keeps on its node."""
+        self.swarm.swarmctl(
+            "service", "update", "--constraint-rm", self._constraint, "--update-monitor", "0.1s", "files"
+        )
 
     def use_clients(self, source: Path, via: str) -> None:
         """Read, write, and stream through a manager with the swarmctl and the Python client from ``source``."""
@@ -123,7 +127,7 @@ class MixedCluster:
         assert self.swarm.swarmctl("node", "ls", source=source, via=via).count(" Ready ") == len(self.swarm.names)
         logs = self.swarm.swarmctl("service", "logs", "--raw", "app_main", source=source, via=via)
         assert logs.split().count("first") == len(self.swarm.names)
-        assert self.swarm.swarmctl("exec", "db", "echo", "inside", source=source, via=via) == "inside\n"
+        assert self.swarm.swarmctl("exec", "files", "echo", "inside", source=source, via=via) == "inside\n"
 
     def deploy(self, version: str, source: Path) -> None:
         """Deploy an application that every node must download from its image registry."""
@@ -163,18 +167,9 @@ class MixedCluster:
         assert load.responses.keys() == {"v1"}
 
 
-def export_release(directory: Path, commit: str) -> Path:
-    if error := export_previous_release(directory, commit):
-        pytest.skip(f"UPGRADES ARE UNTESTED: needs commit {commit}, so run `git fetch --unshallow`: {error}")
-    return directory
-
-
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = export_release(tmp_path_factory.mktemp("previous"), PREVIOUS_COMMIT)
-    mark_as_older(directory / "swarmbus")  # Right after a release, the checkout has the same code.
-    compileall.compile_dir(directory / "services", quiet=1)  # Otherwise, every installation would compile it.
-    return directory
+    return prepare_previous_release(tmp_path_factory.mktemp("previous"))
 
 
 @contextmanager
@@ -186,23 +181,27 @@ def mixed_cluster(
         yield MixedCluster(swarm, previous, directory)
 
 
-def test_upgrade_from_previous_release_keeps_tasks_and_jobs_and_loses_no_request(
-    tmp_path: Path, previous: Path
-) -> None:
+def test_rolling_upgrade_keeps_tasks_data_and_passwords_and_loses_no_request(tmp_path: Path, previous: Path) -> None:
     """The nodes share an installation, so new tasks run this release on both after the first upgrade."""
     with mixed_cluster(tmp_path, previous, managers=2, workers=0, shared=True) as cluster:
         with cluster.under_load():
-            stores = cluster.tasks(("images",))
+            cluster.check_files("first")
             cluster.upgrade("n2", ROOT)
-            assert len(stores.keys() - cluster.tasks().keys()) == 1
+            cluster.check_files("first")
             cluster.use_clients(previous, via="n2")
             cluster.use_clients(ROOT, via="n1")
+            cluster.upgrade("n1", ROOT)
+            cluster.check_files("first")
+        cluster.remove_constraint()
+        cluster.check_files("first")
+        assert "n2" in cluster.swarm.swarmctl("volume", "ls", "--filter", "pinned=yes").split()
         cluster.restart_addons()
         cluster.deploy("second", previous)
         cluster.back_up("second", previous)
         assert len(cluster.swarm.swarmctl("volume", "backups", "-q", "data").split()) == 2
 
 
+@pytest.mark.slow
 def test_separately_installed_nodes_upgrade_and_downgrade_under_load(tmp_path: Path, previous: Path) -> None:
     with mixed_cluster(tmp_path, previous, managers=3, workers=1, shared=False) as cluster, cluster.under_load():
         swarm = cluster.swarm
@@ -234,82 +233,3 @@ def test_separately_installed_nodes_upgrade_and_downgrade_under_load(tmp_path: P
         for name in ("n4", "n2"):
             cluster.upgrade(name, previous)
         cluster.deploy("fourth", ROOT)
-
-
-def test_operator_has_same_permissions_through_follower_of_leader_without_permission_checks(tmp_path: Path) -> None:
-    """The follower leaves the permission check to the leader. This leader has none, so the client must use its gateway."""
-    (source := tmp_path / "release").mkdir()
-    file = tmp_path / "otto.credential"
-    with Swarm(tmp_path) as swarm:
-        old = swarm.node("n1")
-        old.source = export_release(source, RELEASE_WITHOUT_LEADER_PERMISSIONS)
-        old.start()
-        new = join_on_own_address(swarm, "manager").start()
-        wait_until(lambda: "Reachable" in new.swarmctl("node", "ls"), "both managers vote")
-        new.swarmctl("user", "create", "otto", "--role", "operator", "--output", str(file))
-        credential = read_credential(file.read_bytes(), str(file))
-        follower_first = sorted(credential.managers, key=lambda peer: peer.addr != new.remote_api)
-        assert [peer.addr for peer in follower_first] == [new.remote_api, old.remote_api]
-
-        def create(name: str, driver: str, code: int) -> str:
-            save_credential(replace(credential, managers=tuple(follower_first)), file)
-            command = ("service", "create", "-d", "--name", name, "--driver", driver, "--", "true")
-            return run_release(ROOT, *SWARMCTL, "-s", str(file), *command, code=code)
-
-        assert "(driver process)" in create("native", "process", code=7)
-        create("isolated", "fake", code=0)
-        assert new.swarmctl("service", "ls", "--format", "{{.Name}}").split() == ["isolated"]
-        assert swarm.leader() is old
-
-
-def test_release_without_registry_logins_keeps_operators_from_mounting_them(tmp_path: Path) -> None:
-    (source := tmp_path / "release").mkdir()
-    file = tmp_path / "otto.credential"
-    with Swarm(tmp_path) as swarm:
-        node = swarm.start("n1")
-        with node.client() as client:
-            client.registries.store("reg.example", credentials())
-            (secret,) = client.secrets.list()
-        node.swarmctl("user", "create", "otto", "--role", "operator", "--output", str(file))
-        node.stop()
-        node.source = export_release(source, RELEASE_WITHOUT_REGISTRY_LOGINS)
-        node.start()
-        assert "upgrade the managers" in run_swarmctl("-s", node.control_socket, "registry", "ls").stderr
-        command = (
-            "service",
-            "create",
-            "-d",
-            "--name",
-            "reader",
-            "--driver",
-            "fake",
-            "--secret",
-            secret.name,
-            "--",
-            "true",
-        )
-        assert "ask an admin" in run_release(ROOT, *SWARMCTL, "-s", str(file), *command, code=7)
-
-
-def test_new_host_volume_restarts_session_only_after_leader_is_downgraded(tmp_path: Path) -> None:
-    (source := tmp_path / "release").mkdir()
-    with Swarm(tmp_path) as swarm:
-        manager, worker = swarm.start("n1"), swarm.join("n2")
-
-        def add_host_volume(name: str) -> None:
-            (volumes := worker.state_dir / "worker" / "volumes").mkdir(exist_ok=True)
-            (tmp_path / name).mkdir()
-            create = ("service", "create", "--driver", "fake", "--constraint", "node.hostname==n2")
-            manager.swarmctl(*create, "--name", f"before-{name}", "--", "true")  # Waits for the worker's session.
-            (volumes / name).symlink_to(tmp_path / name)
-            manager.swarmctl(*create, "-d", "--name", name, "--mount", f"source={name},target=/d", "--", "true")
-            with manager.client() as client:
-                wait_until(lambda: name in {x.name for x in list_host_volumes(client.nodes.list())}, "it is reported")
-
-        add_host_volume("first")
-        assert not any("node description changed" in line for line in worker.lines)
-        manager.stop()
-        manager.source = export_release(source, RELEASE_WITHOUT_DESCRIPTION_UPDATES)
-        manager.start()
-        add_host_volume("second")
-        wait_until(lambda: any("node description changed" in line for line in worker.lines), "the restart is logged")

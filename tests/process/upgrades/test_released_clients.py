@@ -16,7 +16,7 @@ from tests.support.nodes.installed_nodes import RELEASED_COMMITS, export_previou
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 STACK = """
 services:

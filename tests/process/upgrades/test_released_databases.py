@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
 import os
 import shutil
 import subprocess
@@ -19,27 +18,25 @@ from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.database_cluster import MARKS, missing
 from tests.support.nodes.database_commands import Databases
-from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, InstalledSwarm, export_previous_release, mark_as_older
+from tests.support.nodes.installed_nodes import InstalledSwarm, prepare_previous_release
 from tests.support.nodes.swarm import command_of
 from tests.support.oracles.file_access import list_accessible_paths
 from tests.support.paths import ROOT
 from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
 from tests.support.waiting import wait_until
 
-PROGRAMS = ("minio", "restic", "file")
-"""The base backups of 0.4.0 need the host's ``file``."""
+PROGRAMS = ("minio", "restic")
 ORDERS = "select string_agg(id || ':' || item, ' ' order by id) from orders"
-pytestmark = [*MARKS, pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}")]
+pytestmark = [
+    pytest.mark.ci,
+    *MARKS,
+    pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}"),
+]
 
 
 @pytest.fixture
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("previous")
-    if error := export_previous_release(directory, PREVIOUS_COMMIT):
-        pytest.skip(f"UPGRADES ARE UNTESTED: needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
-    mark_as_older(directory / "swarmbus")  # Right after a release, the checkout has the same code.
-    compileall.compile_dir(directory / "services", quiet=1)  # Otherwise, every installation would compile it.
-    return directory
+    return prepare_previous_release(tmp_path_factory.mktemp("previous"))
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, run_swarmctl
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 RELEASE_WITHOUT_AUTOSCALING = "0da27877"
 NEW_FLAGS = (

@@ -25,7 +25,7 @@ from swarmbus.operations.upgrade.hosts import NodeUpgrader, create_upgrade_host
 from swarmbus.operations.upgrade.plan import RunningNode
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create namespaces and change users")
 
 UNPRIVILEGED_UID = 65534
@@ -116,8 +116,9 @@ def test_upgrade_fails_when_two_processes_claim_same_node_id(real: SwarmNode, st
 @pytest.mark.parametrize("is_locked", [False, True])
 @pytest.mark.parametrize("has_key", [False, True])
 def test_upgrade_trusts_process_of_another_user_only_if_it_holds_private_key_of_node(
-    state: Path, is_locked: bool, has_key: bool
+    state: Path, is_locked: bool, has_key: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("swarmbus.operations.upgrade.hosts.third_party_entries", dict)  # Hashing them takes seconds.
     key, unlock_key = generate_key(), secrets.token_bytes(32)
     node = Node(id=NodeId("abc"), certificate=NodeCertificate(public_key=key.public))
     (state / "certificates" / "swarm-node.crt").write_text(

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.nodes.loaded_upgrade import DATABASE, WEB, prepare_previous_version, upgrade_under_load
 
-pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.system, pytest.mark.netns, pytest.mark.timeout(1800)]
 
 
 def test_upgrade_from_previous_version_loses_no_row_and_no_request(tmp_path: Path) -> None:

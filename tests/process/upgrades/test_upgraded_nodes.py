@@ -17,7 +17,7 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.installed_nodes import OLDER, InstalledSwarm, broken_release
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 TASK = ROOT / "tests/support/programs/web_task.py"
 
@@ -32,6 +32,7 @@ def tasks(swarm: InstalledSwarm) -> list[str]:
     return sorted(swarm.swarmctl("service", "ps", "-q", "web").split())
 
 
+@pytest.mark.crashes("this release is broken")
 def test_node_upgrade_succeeds_under_load_and_rolls_back_when_release_is_broken(swarm: InstalledSwarm) -> None:
     port = free_port()
     arguments = (

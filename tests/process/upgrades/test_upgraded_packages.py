@@ -17,7 +17,7 @@ from swarmbus.operations.upgrade import remote_upgrade
 from tests.support.nodes.swarm import clean_environment
 
 MISSING = "" if os.geteuid() == 0 and shutil.which("dpkg") else "needs root and dpkg"
-pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING)]
+pytestmark = [pytest.mark.skipif(MISSING != "", reason=MISSING)]
 INSTALL = """
 import sys
 from pathlib import Path

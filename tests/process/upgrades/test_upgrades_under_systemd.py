@@ -19,7 +19,7 @@ from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.installed_nodes import broken_release
 from tests.support.nodes.swarm import SWARMCTL, Swarm, clean_environment, run_swarmctl
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING)]
+pytestmark = [pytest.mark.skipif(MISSING != "", reason=MISSING)]
 PACKAGE = "/opt/swarmbus/lib/python3*/site-packages/swarmbus"
 INTERRUPT = f"""
 cp -al /opt/swarmbus /opt/swarmbus.old

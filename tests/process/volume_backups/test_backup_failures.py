@@ -17,7 +17,7 @@ from tests.support.third_party.restic_repository import create_repository
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.system,
     pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed"),
 ]

@@ -21,7 +21,7 @@ from tests.support.third_party.minio import CREDENTIALS, run_minio
 from tests.support.third_party.restic_repository import create_repository
 from tests.support.third_party.restic_versions import find_restic
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 
 
 def build_repository(base: Path, where: str, secrets: dict[str, str], stall_s: float = STALL_S) -> ResticRepository:

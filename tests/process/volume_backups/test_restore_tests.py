@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.nodes.swarm import Swarm, run_swarmctl
+from tests.support.third_party.restic_repository import use_cheap_keys
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(600),
     pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed"),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
@@ -21,7 +22,7 @@ FILE = "{{.Service.Name}}-{{.Task.Slot}}"
 
 
 def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_path: Path) -> None:
-    with Swarm(tmp_path / "swarm") as swarm:
+    with Swarm(tmp_path / "swarm", use_cheap_keys(tmp_path)) as swarm:
         node = swarm.start("n1")
         live = node.state_dir / "worker/volumes/shop_data-1"
         (tmp_path / "path").write_text('{{.Task.Volume "data"}}/' + FILE)

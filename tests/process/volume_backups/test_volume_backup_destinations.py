@@ -20,7 +20,7 @@ from tests.support.third_party.servers import fetch_text, running
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed"),
 ]
@@ -111,7 +111,7 @@ def minio(directory: Path) -> Iterator[str]:
         yield f"http://{address}"
 
 
-@pytest.mark.parametrize("server", [moto, minio])
+@pytest.mark.parametrize("server", [pytest.param(moto, marks=pytest.mark.slow), minio])
 def test_volume_is_backed_up_and_restored_with_s3(
     node: SwarmNode, tmp_path: Path, server: Callable[[Path], AbstractContextManager[str]]
 ) -> None:

@@ -18,21 +18,23 @@ import pytest
 
 from tests.support.nodes.remedies import run_on_terminal
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
+from tests.support.third_party.restic_repository import use_cheap_keys
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed"),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
-WRITER = "trap 'echo ends >> /data/log; exit' TERM; echo begins >> /data/log; while :; do sleep 0.1; done"
+WRITER = "trap 'echo ends >> /data/log; exit' TERM; echo begins >> /data/log; sleep 100000 & wait"
 
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNode, SwarmNode]]:
     """A manager, and a worker that runs a service and stores its volume."""
-    with Swarm(tmp_path_factory.mktemp("swarm")) as cluster:
+    directory = tmp_path_factory.mktemp("swarm")
+    with Swarm(directory, use_cheap_keys(directory)) as cluster:
         manager, worker = cluster.start("n1"), cluster.join("n2")
         arguments = ("--isolation", "sandbox", "--constraint", "node.hostname==n2", "--driver", "process")
         mount = ("--mount", "type=volume,source=data,target=/data")
@@ -267,7 +269,7 @@ def orders(node: SwarmNode, volume: str = "data") -> list[int]:
 
 
 def test_database_is_restored_after_node_loss_by_following_why_command_suggestions(tmp_path: Path) -> None:
-    with Swarm(tmp_path / "swarm") as cluster:
+    with Swarm(tmp_path / "swarm", use_cheap_keys(tmp_path)) as cluster:
         manager = cluster.start("n1")
         manager.set_heartbeat()
         mount = ("--mount", "type=volume,source=data,target=/data", "--driver", "process")

@@ -13,7 +13,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.third_party.docker_engine import IMAGE, DockerEngine, docker_engine, missing
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.docker, pytest.mark.timeout(900)]
 
 
 class DockerMoveCluster(MoveCluster):
@@ -88,6 +88,7 @@ def test_volume_move_rejects_docker_volume_whose_data_is_stored_outside_its_dire
 
 
 @pytest.mark.parametrize("which", ["source", "target", "leader"])
+@pytest.mark.slow
 def test_volume_move_loses_no_data_when_node_dies_during_final_sync(cluster: DockerMoveCluster, which: str) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.source if which == "leader" else cluster.leader, last=True) as progress:

@@ -22,10 +22,13 @@ from tests.support.nodes.swarm import CLOCK, Swarm, SwarmNode, command_of, proce
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
+AT_EACH_STAGE = pytest.mark.parametrize(
+    "last", [pytest.param(False, marks=pytest.mark.slow), True], ids=["while it is copied", "when its task has ended"]
+)
 HOLD = "touch /data/held; while [ -e /data/hold ]; do sleep 0.02; done"
 COUNT = f"""
 rm -f /data/held
@@ -164,7 +167,7 @@ def kill_node(which: str) -> Callable[[MoveCluster], object]:
     return lambda cluster: getattr(cluster, which).kill()
 
 
-@pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
+@AT_EACH_STAGE
 @pytest.mark.parametrize("which", ["source", "target", "leader"])
 def test_volume_move_survives_agent_crash(cluster: MoveCluster, which: str, last: bool) -> None:
     cluster.assign_roles()
@@ -175,7 +178,7 @@ def test_volume_move_survives_agent_crash(cluster: MoveCluster, which: str, last
     cluster.check()
 
 
-@pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
+@AT_EACH_STAGE
 def test_database_task_waits_for_source_node_to_return_when_node_dies_during_volume_move(
     cluster: MoveCluster, last: bool
 ) -> None:
@@ -191,7 +194,7 @@ def test_database_task_waits_for_source_node_to_return_when_node_dies_during_vol
     assert cluster.pinned_node_name() == cluster.source.name
 
 
-@pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
+@AT_EACH_STAGE
 def test_database_stays_on_source_node_when_target_dies_during_volume_move(cluster: MoveCluster, last: bool) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.leader, last=last) as move_result:
@@ -203,7 +206,7 @@ def test_database_stays_on_source_node_when_target_dies_during_volume_move(clust
     assert cluster.pinned_node_name() == cluster.source.name
 
 
-@pytest.mark.parametrize("last", [False, True], ids=["while it is copied", "when its task has ended"])
+@AT_EACH_STAGE
 def test_new_leader_continues_volume_move(cluster: MoveCluster, last: bool) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.source, last=last) as move_result:

@@ -17,11 +17,16 @@ from tests.support.oracles.file_trees import generate_tree, tree_differences
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
-COUNT = "n=$(tail -n1 /data/log 2>/dev/null || echo 0); while :; do n=$((n+1)); echo $n >> /data/log; sleep 0.01; done"
+COUNT = """
+exec 3<> <(:)
+n=$(tail -n1 /data/log 2>/dev/null || echo 0)
+while :; do n=$((n+1)); echo $n >> /data/log; read -t 0.01 -u 3; done
+"""
+"""Pauses by reading from an empty pipe, because a hundred ``sleep`` processes per second take a tenth of a core."""
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +36,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, SwarmN
         found = {"n1": swarm.start("n1"), "n2": swarm.join("n2"), "n3": swarm.join("n3")}
         arguments = ("--isolation", "sandbox", "--constraint", "node.role==worker", "--driver", "process")
         mount = ("--mount", "type=volume,source=data,target=/data")
-        found["n1"].swarmctl("service", "create", "--name", "db", *arguments, *mount, "--", "sh", "-c", COUNT)
+        found["n1"].swarmctl("service", "create", "--name", "db", *arguments, *mount, "--", "bash", "-c", COUNT)
         source = found[wait_until(lambda: pinned_node(found), "the volume is pinned")]
         wait_until((source.state_dir / "worker/volumes/data/log").exists, "the task has written to its volume")
         yield found

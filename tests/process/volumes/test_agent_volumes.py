@@ -9,7 +9,7 @@ import pytest
 from tests.support.nodes.swarm import Swarm
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 DRIVER = """#!/bin/sh
 request=$(cat)
 echo "$1 $request" >> {log}

@@ -25,7 +25,7 @@ from tests.support.third_party import docker_engine
 from tests.support.third_party.database_images import PACKAGES, make_postgres_image, make_shop_image
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.docker, pytest.mark.netns, pytest.mark.timeout(1800)]
 PAGE = ROOT / "docs" / "guides" / "databases.md"
 DATABASE = ROOT / "examples" / "postgres" / "stack.yaml"
 RECOVERY_TIMEOUT_S = 240

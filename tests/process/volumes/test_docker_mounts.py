@@ -16,7 +16,7 @@ from tests.support.components.docker_node import node_on, prepare_and_start
 from tests.support.running import run_async
 from tests.support.third_party.docker_engine import DockerEngine, docker_engine, missing
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.docker]
 
 IN_MEMORY = {"type": "tmpfs", "device": "tmpfs", "o": "size=10m"}
 

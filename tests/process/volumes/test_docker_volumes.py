@@ -17,7 +17,7 @@ from tests.support.running import run_async
 from tests.support.third_party.docker_engine import IMAGE, DockerEngine, docker_engine, missing
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.docker]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from tests.support.third_party.database_images import POSTGRES, make_postgres_im
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import eventually, wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.docker]
 DRIVERS = ("docker", "process", "fake")
 DATA = (Mount(type=MountType.VOLUME, source="data", target="/data"),)
 CONTAINER = ContainerSpec(image=IMAGE, stop_signal="SIGKILL", mounts=DATA)

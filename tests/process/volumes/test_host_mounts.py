@@ -18,7 +18,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party import docker_engine
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.netns, pytest.mark.timeout(300)]
 
 CREATE = ("service", "create", "--detach", "--stop-signal", "SIGKILL", "--restart-delay", "500ms")
 PROGRAM = (docker_engine.IMAGE, "sleep", "1000")

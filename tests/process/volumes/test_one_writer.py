@@ -20,7 +20,7 @@ from tests.support.fakes.scripted_dispatcher import make_spec, make_task, one_wo
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.process]
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 ONE, TWO = task_id(1), task_id(2)
 SLOW_WRITER_SCRIPT = (
     "trap 'touch /data/told' TERM; "

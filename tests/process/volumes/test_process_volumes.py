@@ -24,7 +24,7 @@ from swarmbus.kit.runtime.host.system_commands import run_program
 from tests.support.components.process_tasks import NODE, ProcessDriverHarness, bundle_of, run, text_of
 from tests.support.running import run_async
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.ci
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 NO_SANDBOX = run_async(sandbox.unavailable_reason())
 needs_sandbox = pytest.mark.skipif(bool(NO_SANDBOX), reason=f"this host doesn't support sandboxes: {NO_SANDBOX}")

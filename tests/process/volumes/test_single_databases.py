@@ -31,7 +31,7 @@ from tests.support.third_party import docker_engine
 from tests.support.third_party.database_images import PACKAGES, make_database_images
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 EXAMPLES = ROOT / "examples"
 CREATE = "create table orders (id int); insert into orders values (7)"
 READ = "select id from orders"

@@ -13,7 +13,7 @@ from tests.support.third_party.rootfs import make_rootfs, missing
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.ci,
     pytest.mark.timeout(120),
     pytest.mark.skipif(bool(missing()), reason=missing() or "all is there"),
 ]

@@ -25,7 +25,7 @@ from swarmbus import (
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 Nodes = dict[str, SwarmNode]
 PROGRAM = 'cd "$SWARMBUS_VOLUME_DATA"; test -e rows || echo precious > rows; exec sleep 9999'
 

@@ -37,7 +37,6 @@ from tests.support.clients.page_browser import (
 from tests.support.fakes.control_server import ControlServer
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(240),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

@@ -42,7 +42,6 @@ from tests.support.clients.page_browser import (
 from tests.support.fakes.control_server import ControlServer
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(120),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

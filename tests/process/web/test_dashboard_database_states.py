@@ -19,7 +19,6 @@ from swarmbus.features.databases.workflows.status import DatabaseState, Database
 from tests.support.clients.page_browser import CHROMIUM, PHONE, opened, serve_dashboard, sign_in
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 MEMBERS = (

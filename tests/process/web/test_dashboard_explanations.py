@@ -16,7 +16,6 @@ from tests.support.clients.page_browser import CHROMIUM, PHONE, opened, serve_da
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 LINKS = """async (host) => {

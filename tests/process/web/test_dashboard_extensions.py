@@ -12,7 +12,6 @@ from swarmbus.web.shell.static_files import collect_static_files
 from tests.support.clients.page_browser import CHROMIUM, opened, serve_dashboard, sign_in
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 STACK_TABS = """async () =>

@@ -23,7 +23,6 @@ from tests.support.inputs.sample_cluster import (
 )
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(120),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

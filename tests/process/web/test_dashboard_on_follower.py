@@ -25,8 +25,6 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = pytest.mark.process
-
 
 class UserSession:
     def __init__(self, address: str, credential: Path, tls: ssl.SSLContext) -> None:

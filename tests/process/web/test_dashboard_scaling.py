@@ -33,7 +33,6 @@ from tests.support.inputs.sample_cluster import NOW, sample_cluster, served, wit
 from tests.support.inputs.sample_scaling import build_sample_charts, with_scaling
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(120),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

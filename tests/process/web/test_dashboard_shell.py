@@ -14,7 +14,6 @@ from tests.support.inputs.sample_cluster import sample_cluster, served
 from tests.support.nodes.swarm import Swarm
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.timeout(180),
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]

@@ -26,7 +26,6 @@ from tests.support.third_party.docker_engine import IMAGE, docker_engine, missin
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
-    pytest.mark.process,
     pytest.mark.skipif(shutil.which("docker") is None, reason="the docker command is not installed (docker.io)"),
 ]
 

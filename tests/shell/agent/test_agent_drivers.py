@@ -183,6 +183,7 @@ def drivers_of(world: World) -> tuple[str, ...]:
     return last_description(world.dispatcher).drivers if world.dispatcher.registrations else ()
 
 
+@pytest.mark.crashes("it tears")
 def test_newly_installed_driver_is_loaded_and_its_tasks_keep_running_after_it_is_removed(
     tmp_path: Path, site: Path
 ) -> None:
@@ -237,6 +238,7 @@ def test_driver_that_imports_legacy_package_name_loads_with_warning(site: Path) 
     assert "DeprecationWarning: 'services' is deprecated; use 'swarmbus'" in done.stderr
 
 
+@pytest.mark.crashes("background work failed")
 def test_broken_driver_is_disabled_until_reloaded(tmp_path: Path, site: Path) -> None:
     async def scenario() -> None:
         install(site, "clumsy", CLUMSY)
@@ -276,6 +278,7 @@ def test_driver_hanging_on_load_does_not_block_other_tasks(tmp_path: Path, site:
     run_virtual(scenario)
 
 
+@pytest.mark.crashes("no notes")
 def test_orphaned_task_cleanup_is_retried_when_driver_fails_to_list_or_discard(tmp_path: Path, site: Path) -> None:
     install(site, "muddled", MUDDLED)
 
@@ -298,6 +301,7 @@ def test_orphaned_task_cleanup_is_retried_when_driver_fails_to_list_or_discard(t
     run_virtual(scenario)
 
 
+@pytest.mark.crashes("no notes")
 def test_stop_all_tasks_reports_failure_while_driver_cannot_list_tasks(tmp_path: Path, site: Path) -> None:
     install(site, "muddled", MUDDLED)
     settings = AgentSettings(drivers=("muddled",), state_dir=tmp_path)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import socket
 from contextlib import ExitStack
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmbus.agent.drivers.process.builds.network import restrict_network
-from swarmbus.agent.drivers.task_network import TaskNetworkNamespace
+from swarmbus.agent.drivers.process.builds.task import BuildController
+from swarmbus.agent.drivers.process.task import ProcessController
+from swarmbus.kit.model.workloads.build_tasks import NODES_OPTION
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.overlay_hosts import missing
 from tests.support.nodes.build_cluster import enter_host
@@ -22,7 +24,7 @@ def can_connect(address: tuple[str, int]) -> bool:
         return not client.connect_ex(address)
 
 
-def test_build_cannot_reach_published_port_of_another_node() -> None:
+def test_build_cannot_reach_published_port_of_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
     if reason := unavailable_reason() or missing():
         pytest.skip(reason)
     with BridgedHosts(3) as hosts, ExitStack() as stack:
@@ -31,7 +33,9 @@ def test_build_cannot_reach_published_port_of_another_node() -> None:
             targets.append((hosts.address(number), port))
             with enter_host(hosts, number) as host:
                 stack.enter_context(host.submit(socket.create_server, targets[-1]).result())
-        namespace = TaskNetworkNamespace(namespace=hosts.namespace(0), address=hosts.address(0))
-        run_async(restrict_network(namespace, (hosts.address(1), "::1", "not..valid")))
+        bundle = Mock(overlay=Mock(namespace=hosts.namespace(0)), attachments=[Mock(addresses=[hosts.address(0)])])
+        bundle.spec.task.driver_options = {NODES_OPTION: f"{hosts.address(1)} ::1 not..valid"}
+        monkeypatch.setattr(ProcessController, "start", AsyncMock())
+        run_async(BuildController.start(Mock(BuildController, _require_bundle=lambda: bundle)))
         with enter_host(hosts, 0) as build:
             assert list(build.map(can_connect, targets)) == [False, True, True]

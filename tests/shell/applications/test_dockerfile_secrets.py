@@ -20,6 +20,11 @@ from tests.support.inputs.source_apps import write_files
 pytestmark = pytest.mark.usefixtures("server")
 KEY = "-----BEGIN PRIVATE KEY-----\n"
 SECRET = {".env": "A=1", "api/.env": "A=1", ".env.production": "A=1", ".npmrc": "_authToken=abc", "api/id": KEY}
+SECRET |= {"api/pw.txt": "abc", "settings.conf": "A=1", "shell.conf": "A=1"}
+STACK = """
+services: {web: {build: ., env_file: [settings.conf], secrets: [pw]}}
+secrets: {pw: {file: api/../api/pw.txt}}
+"""
 PUBLIC = {"Dockerfile": "FROM scratch", ".env.example": "A=", "api/run": "#!/bin/sh", "fixture.pem": KEY}
 DOCKER = """#!/bin/sh
 [ "$1" = build ] || exit 0
@@ -32,7 +37,7 @@ exit 1
 @pytest.mark.parametrize("where", ["local", "cluster"])
 @pytest.mark.parametrize(
     ("rules", "included"),
-    [("", set()), ("!.env*\n!api\n!**", set()), ("!./.env\n!api/id", {".env", "api/id"})],
+    [("", set()), ("!.env*\n!api\n!**", set()), ("!./.env\n!api/id\n!api/pw.txt", {".env", "api/id", "api/pw.txt"})],
     ids=["default", "patterns", "paths"],
 )
 def test_dockerfile_gets_only_named_secret_files(
@@ -43,12 +48,12 @@ def test_dockerfile_gets_only_named_secret_files(
     rules: str,
     included: set[str],
 ) -> None:
-    listing, stack = tmp_path / "listing", "services: {web: {build: .}}"
-    app = write_files(tmp_path / "shop", SECRET | PUBLIC | {"stack.yaml": stack, ".dockerignore": rules})
+    listing = tmp_path / "listing"
+    app = write_files(tmp_path / "shop", SECRET | PUBLIC | {"stack.yaml": STACK, ".dockerignore": rules})
     write_files(tmp_path / "bin", {"docker": DOCKER.format(listing=listing)})
     for program in (app / "api/run", tmp_path / "bin/docker"):
         program.chmod(0o755)
-    for command in ("init", "add fixture.pem .env.production .npmrc"):
+    for command in ("init", "add fixture.pem .env.production .npmrc api/pw.txt"):
         subprocess.run(("git", *command.split()), cwd=app, check=True, capture_output=True)
 
     def start_job(_: object, needs: object, job: object, root: Path, files: Sequence[str], report: object) -> NoReturn:
@@ -58,7 +63,7 @@ def test_dockerfile_gets_only_named_secret_files(
     monkeypatch.setattr(client, "start_job", start_job)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     monkeypatch.chdir(app)
-    assert main(["stack", "deploy", "--build", where, "-c", "stack.yaml", "shop"]) != 0
+    assert main(["stack", "deploy", "--build", where, "--env-file", "shell.conf", "-c", "stack.yaml", "shop"]) != 0
     assert set(listing.read_text().split()) & {*SECRET, *PUBLIC} == {*PUBLIC, *included}
     assert "the build doesn't get files with keys or passwords: .env" in capfd.readouterr().err
 
@@ -83,6 +88,11 @@ def test_builder_that_skips_own_ignore_file_gets_no_secret(tmp_path: Path, monke
         ("extraheader = AUTHORIZATION: basic abc", True),
         ("url = https://ci:abc@example.org/shop.git", True),
         ("url = https://ghp_abc@example.org/shop.git", True),
+        ("url = https://github_pat_abc@example.org/shop.git", True),
+        ("url = https://glpat-abc@example.org/shop.git", True),
+        (f"url = https://{'a1' * 20}@example.org/shop.git", True),
+        ('[url "https://ci:abc@example.org/"]', True),
+        ("url = https://ann@example.org:8443/shop.git", False),
         ("url = ssh://git@example.org:22/shop.git", False),
     ],
 )

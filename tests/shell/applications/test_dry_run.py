@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
@@ -75,6 +76,21 @@ def test_dry_run_of_unchanged_source_reports_requested_build(
     monkeypatch.setattr(build, "fetch_input_digests", AsyncMock(return_value={"same"}))
     assert main(["deploy", "--dry-run", *flags]) == 0
     assert ("would rebuild" in capsys.readouterr().out) is is_rebuilt
+
+
+def test_dry_run_detects_change_of_file_that_only_build_reads(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    digests, hash_inputs = [], build._hash_inputs
+
+    async def record(*arguments: Any) -> str:
+        digests.append(await hash_inputs(*arguments))
+        return digests[-1]
+
+    monkeypatch.setattr(build, "_hash_inputs", record)
+    for token in "aab":
+        write_files(app, {".npmrc": f"//registry.test/:_authToken={token * 20}"})
+        assert main(["deploy", "--dry-run"]) == 0
+    first, repeated, changed = digests
+    assert first == repeated != changed
 
 
 def test_dry_run_does_not_load_django_settings(app: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Tests how a follower reads a repository, with real Git and mock servers."""
+"""Tests how a follower reads a repository and runs a job, with real Git and mock servers."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmbus.features.applications.core.follow_messages import FollowSettings
+from swarmbus.features.applications.core.follow_messages import FollowerJob, FollowSettings
 from swarmbus.features.applications.git.checkout import check_out
+from swarmbus.features.applications.git.follow.follower import Follower
 from swarmbus.features.applications.git.follow.remote import read_branch
 from swarmbus.features.applications.git.repository import GitError
 from swarmbus.kit.errors import InvalidArgument
@@ -78,3 +79,13 @@ def test_checkout_rejects_commit_that_would_fill_disk(tmp_path: Path, monkeypatc
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=2 << 20))
     with pytest.raises(InvalidArgument, match="needs 3 MiB of free disk space"):
         run_async(check_out(repository.directory, commit, ".", "shop", is_trusted=False).__aenter__())
+
+
+def test_killed_deployment_is_reported_as_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "python").write_text("#!/bin/sh\ncat >/dev/null\nkill -KILL $$")
+    (tmp_path / "python").chmod(0o755)
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    monkeypatch.chdir(tmp_path)
+    job = FollowerJob(id="1", settings=FollowSettings(id="", url=""), commit=COMMIT)
+    result = run_async(Follower(SimpleNamespace(socket=""), "shop", "task", print)._run_job(job))
+    assert (result.error, result.is_retryable) == ("the deployment's process exited with code -9", True)

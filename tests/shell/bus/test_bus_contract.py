@@ -82,6 +82,7 @@ def test_error_raised_by_handler_reaches_caller_with_same_exception_class(run: R
     run(check)
 
 
+@pytest.mark.crashes("a secret detail")
 def test_unexpected_handler_exception_reveals_only_its_class_name_to_caller(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(Internal) as caught:
@@ -92,6 +93,7 @@ def test_unexpected_handler_exception_reveals_only_its_class_name_to_caller(run:
     run(check)
 
 
+@pytest.mark.crashes("broken on purpose")
 def test_failed_assertion_in_handler_is_reported_to_process_that_runs_server(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(Internal):
@@ -481,6 +483,7 @@ def test_handler_cancellation_is_reported_as_canceled_call(run: Run) -> None:
     run(check)
 
 
+@pytest.mark.crashes("a secret detail")
 def test_callback_based_handler_can_return_result_or_error_immediately_or_later(run: Run) -> None:
     async def check(on: Line) -> None:
         assert await on.connection.call(PROMPT, Word(number=1)) == Word(number=1)

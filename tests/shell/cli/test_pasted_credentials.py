@@ -135,7 +135,6 @@ def test_supervisor_setting_rejects_pasted_credential(setting: str) -> None:
     assert "A" * 12 not in str(error.value)
 
 
-@pytest.mark.process
 def test_supervisor_usage_error_redacts_credential() -> None:
     command = (sys.executable, "-m", "swarmbus.cli.supervisor", "unlock", f"SWMKEY-1-{KEY_TEXT}")
     done = subprocess.run(command, capture_output=True, text=True, check=False)

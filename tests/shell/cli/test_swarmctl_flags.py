@@ -13,12 +13,14 @@ from msgspec.structs import replace
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
+from swarmbus.dispatcher.core.local_volumes.affinity import build_unknown_node
 from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import PlacementStrategy, Role
 from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import create as create_op
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 from tests.support.paths import ROOT
 
@@ -159,6 +161,22 @@ def test_publish_accepts_port_ranges_and_repeated_flags(served: ControlServer) -
         (8082, 82),
         (9090, 80),
     ]
+
+
+@pytest.mark.parametrize(
+    ("options", "secret"),
+    [
+        ("host=b.example.test,allow=10.0.0.0/8", "web.tls"),
+        ("host=c.example.test,host=B.example.test", "web.tls"),
+        ("host=b.example.test,tls-secret=other", "other"),
+        ("host=c.example.test", ""),
+    ],
+)
+def test_publish_add_keeps_certificate_of_host(served: ControlServer, options: str, secret: str) -> None:
+    port = "published=443,target=8000,tls=auto"
+    create("web", "--publish", f"{port},host=b.example.test,tls-secret=web.tls")
+    assert main(["service", "update", "-d", "--publish-add", f"{port},{options}", "web"]) == 0
+    assert [each.ingress.tls_secret for each in service(served, "web").spec.endpoint.ports] == [secret]
 
 
 def test_publish_add_keeps_other_ports(served: ControlServer) -> None:
@@ -393,3 +411,9 @@ def test_node_update_sets_and_clears_site(served: ControlServer, capsys: Text) -
         assert main(["node", "inspect", "beta"]) == 0
         out = capsys.readouterr().out
         assert ("swarmbus.site=" in out, "Last handshake" in out) == expected
+
+
+def test_node_ls_all_omits_placeholder_for_unlocated_volumes(served: ControlServer, capsys: Text) -> None:
+    served.commit(create_op(build_unknown_node(1.0)))
+    assert main(["node", "ls", "--all"]) == 0
+    assert "unknown" not in capsys.readouterr().out

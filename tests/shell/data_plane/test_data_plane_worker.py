@@ -31,6 +31,10 @@ from tests.support.waiting import scaled
 
 HTTP = PortSettings(http_head_bytes_max=8192, http_head_timeout_s=5.0)
 TIMEOUT_S = 10.0
+UNFINISHED = {
+    b"/upgrade": b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n",
+    b"/stream": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n",
+}
 
 
 class Task(socketserver.BaseRequestHandler):
@@ -45,6 +49,9 @@ class Task(socketserver.BaseRequestHandler):
             if data.startswith(b"GET "):
                 target = data.split()[1]
                 if target == b"/never":
+                    continue
+                if target in UNFINISHED:
+                    self.request.sendall(UNFINISHED[target])
                     continue
                 response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(target), target)
                 self.request.sendall(response * (2 if target == b"/twice" else 1))

@@ -11,6 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node
+from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_hosts, record_rejoined_hosts
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import MEMBER_LABEL, ArchiveOrigin, Database, Engine
@@ -40,6 +42,8 @@ from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.stored_operations import OperationScope, StoredOperation
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.tables import Table, decode_object
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import create as create_op
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stored import submission
 from swarmbus.operations.stored.kinds import Journal
@@ -300,3 +304,36 @@ def test_dashboard_promotes_only_data_that_user_has_seen() -> None:
     cluster = Cluster()
     cluster.run(promote_twice)
     assert cluster.describe() == {"prod": "copy x1", "prod-old": "prod x0", "copy": "copy x1"}
+
+
+@pytest.mark.parametrize("remedy", ["rejoin", "remove", "pin"])
+def test_adoption_waits_for_host_that_may_have_archive_or_newer_data(remedy: str) -> None:
+    cluster = Cluster()
+    cluster.run(*CASES["adopt"].setup)
+    copies = {each.name.rpartition("_")[2]: each for each in cluster.state.local_volumes.values()}
+    cluster._remove_volume(copies["archive"])
+    data, former = replace(copies["data"], kept=False), build_former_node(NodeId("old"), cluster.now)
+    records = record_absent_hosts(cluster.state, {former.id}, ())
+    cluster.write(build_update_op(data), *map(create_op, (former, *records)))
+    with pytest.raises(FailedPrecondition, match=f"(?s)old.*swarmctl volume pin {data.name} n1"):
+        cluster.run(adopt)
+    assert (cluster.databases, cluster.volumes) == ({}, {data.name})
+    if remedy == "rejoin":
+        cluster.write(*map(build_update_op, record_rejoined_hosts(cluster.state, {former.id})))
+    elif remedy == "remove":
+        cluster.run(lambda context: context.client.nodes.remove("old"))
+    else:
+        cluster.run(lambda context: context.client.volumes.pin(data.name, "n1"))
+    cluster.run(adopt)
+    assert cluster.describe() == {"prod": "lost x1"}
+
+
+def test_adoption_rejects_copy_that_was_left_behind_by_move() -> None:
+    cluster = Cluster()
+    cluster.run(*CASES["adopt"].setup)
+    data = next(each for each in cluster.state.local_volumes.values() if each.name.endswith("_data"))
+    cluster.write(build_update_op(replace(data, kept=False, moved_to=NodeId("lost"))))
+    with pytest.raises(FailedPrecondition, match=f"(?s)old copy.*swarmctl volume pin {data.name} n1"):
+        cluster.run(adopt)
+    cluster.run(lambda context: context.client.volumes.pin(data.name, "n1"), adopt)
+    assert cluster.describe() == {"prod": "lost x1"}

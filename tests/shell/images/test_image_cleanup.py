@@ -50,6 +50,7 @@ class Node:
         self.stores = ImageStores(directory, needed, lambda: self.tasks, AsyncMock())
         self.copier = image_copies.ImageCopier(SystemClock(), needed, self.stores)
         self.listed: NeededImageList | None = NeededImageList()
+        self.listed_on_deletion: NeededImageList | None = None
         self.fetch: tuple[str, ...] = ()
         self.is_cut_off = False
         self.report = ImageReport()
@@ -58,6 +59,8 @@ class Node:
         if self.is_cut_off:
             raise DeadlineExceeded("no reply")
         self.report = report
+        if report.is_deleting and self.listed_on_deletion:
+            self.listed = self.listed_on_deletion
         images = self.listed and ImageInstructions(list_id=repr(self.listed), needed=self.listed, fetch=self.fetch)
         return HeartbeatReply(period_s=60.0, images=images)
 
@@ -127,8 +130,10 @@ def test_nothing_is_deleted_unless_leader_confirms_list(tmp_path: Path, doubt: s
         node.listed = {
             "truncated": NeededImageList(is_complete=False),
             "not restored": NeededImageList(has_cluster_store=False),
-            "listed since": NeededImageList(current=(image,)),
+            "listed since": node.listed,
         }.get(doubt)
+        if doubt == "listed since":
+            node.listed_on_deletion = NeededImageList(current=(image,))
         assert await node.collect() == keys(image)
 
     run(tmp_path, test)

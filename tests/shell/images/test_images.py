@@ -123,6 +123,7 @@ class Engine(ScriptedEngine):
         return super().respond(method, path, body)
 
 
+@pytest.mark.crashes("driver crashed image=odd")
 def test_agent_resolves_image_through_engine(tmp_path: Path) -> None:
     async def scenario(engine: ScriptedEngine) -> None:
         async with one_agent(tmp_path, drivers=("docker",), docker_socket=engine.socket_path) as (_, dispatcher):

@@ -15,8 +15,8 @@ from swarmbus.kit.model.objects import PortStatus, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from tests.sim.loop import run_virtual
 from tests.support.components.dispatching import Agent, house, wait_for_leader
-from tests.support.running import run_async
 from tests.support.simulated.convergence import a_service_spec
+from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import eventually
 
 
@@ -39,7 +39,7 @@ def test_changes_share_one_message_while_a_node_of_a_large_cluster_waits(tmp_pat
             await eventually(lambda: all(map(swarm.running, "abc")))
             assert len(agent.assignments[1].tasks) >= (2 if turn.is_set() else 1)
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())
 
 
 def test_node_cannot_hold_up_others_with_many_or_canceled_waits():
@@ -79,7 +79,7 @@ def test_new_leader_allows_for_a_large_clusters_slow_reconnections_before_its_fi
             await wait_for_leader(swarm)
         assert delays[-1] == 20
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())
 
 
 @pytest.mark.parametrize("nodes", [LARGE_CLUSTER_NODES, LARGE_CLUSTER_NODES + 1])
@@ -114,4 +114,4 @@ def test_new_task_of_a_large_cluster_counts_as_running_only_after_its_gateway_ha
             await report
             assert len(swarm.running()) == 1
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())

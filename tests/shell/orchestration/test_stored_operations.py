@@ -131,6 +131,7 @@ def test_operation_runs_as_its_user_and_resumes_after_transient_error(check: Any
     check(test)
 
 
+@pytest.mark.crashes("a bug")
 def test_failed_operation_is_undone_and_keeps_its_error(check: Any) -> None:
     async def test(work: Work) -> None:
         work.errors += [errors.NotFound("no backup"), AssertionError("a bug")]
@@ -266,6 +267,7 @@ def test_operation_of_removed_user_pauses_until_same_permissions_return(check: A
     check(test)
 
 
+@pytest.mark.crashes("assert request.name")
 def test_invalid_arguments_are_rejected_and_history_is_limited(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(work: Work) -> None:
         for arguments in b"", b"\xc1", b"\x81\xa1x\x01", b"x" * (VALUE_BYTES_MAX + 1):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck, authorize_exec_session
-from swarmbus.features.applications.cluster_builds import messages, task_status
+from swarmbus.features.applications.cluster_builds import coordinator, image_pipe, messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds
-from swarmbus.features.applications.cluster_builds.coordinator import BuildCoordinator
 from swarmbus.features.applications.cluster_builds.dockerfile.permission import create_grant_spec
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages import control
@@ -25,6 +25,7 @@ from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import SecretSpec
 from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, is_root_build
+from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.components.user_requests import (
     CLUSTER,
     OPERATOR,
@@ -51,7 +52,8 @@ class Builds(Manager):
         super().__init__(build_state(create_build_node("n1"), *accounts, *objects))
         self.host, self.leader = HOST, self._requests.leader
         self.leader.list_node_usage = lambda: (NodeUsage(node_id="n1", host=self.host),)
-        BuildCoordinator(SimpleNamespace(requests=self._requests, settings=SimpleNamespace(control_socket="")))
+        dependencies = SimpleNamespace(requests=self._requests, settings=SimpleNamespace(control_socket=""))
+        self.coordinator = coordinator.BuildCoordinator(dependencies)
 
     def request(self, user: User, method: Any, message: Any) -> Any:
         return run_async(self.send(user, method, message))
@@ -233,6 +235,21 @@ def test_operator_cannot_mount_build_cache_or_remove_trusted_build() -> None:
 def test_only_trusted_unconfined_build_uses_cluster_store(is_trusted: bool, is_confined: bool, stack: str) -> None:
     ((_, claim),) = list_builds(start_build(ADMIN, is_trusted=is_trusted, is_confined=is_confined).state)
     assert (claim.is_trusted, claim.image_stack) == (is_trusted, stack)
+
+
+def test_leader_stores_image_with_permissions_and_stack_of_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    builds, request = start_build(SITE_OPERATOR), messages.StoreImageRequest(ticket="t", image_id=f"sha256:{'0' * 64}")
+    monkeypatch.setattr(task_status, "describe_build", lambda *_: messages.BuildStatus(task_id="task"))
+    monkeypatch.setattr(coordinator, "connect_as_client", connect := MagicMock())
+    monkeypatch.setattr(image_pipe, "pipe_image", pipe := AsyncMock(return_value=messages.StoredImage()))
+
+    async def store() -> None:
+        async with TaskOwner("builds") as builds.coordinator._tasks:
+            assert (await builds.send(OPERATOR, messages.STORE_BUILD_IMAGE, request)).interruption
+            await builds.send(SITE_OPERATOR, messages.STORE_BUILD_IMAGE, request)
+
+    run_async(store())
+    assert (connect.call_args.args[-1], pipe.call_args.args[-1]) == (SITE_OPERATOR.public_key, "site")
 
 
 def test_operator_can_remove_build_of_own_stack_only() -> None:

@@ -171,7 +171,7 @@ def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iter
         "data": [PASSWORDS + b"\n"],
         "act": [RunCommand(argv=("sh",)), ReadFiles(path="/")],
     }
-    defaults = {"order_id", "request_id", "known_features", "at_once"}
+    defaults = {"order_id", "request_id", "known_features", "dropped_protections", "at_once"}
     varied = [each.name for each in fields(method.request) if each.type is not bool and each.name not in defaults]
     requests = [
         method.request(**dict(zip(varied, each, strict=True))) for each in product(*(values[n] for n in varied))

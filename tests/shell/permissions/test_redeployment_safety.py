@@ -22,6 +22,7 @@ from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, compute
 from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, PROGRAM
+from swarmbus.kit.state.transaction import create
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.shell.applications.test_app_variables import deploy, effective_env, env, store, with_client
@@ -29,7 +30,8 @@ from tests.shell.applications.test_app_variables import server as server
 from tests.shell.permissions.test_sensitive_markers import run_manager
 from tests.support.components.user_requests import OPERATOR, build_account
 from tests.support.fakes.control_server import ControlServer
-from tests.support.running import run_async
+from tests.support.simulated.convergence import a_node
+from tests.support.virtual_time import run_in_virtual_time
 
 PLANTED, OWN = "ab" * 32, "cd" * 32
 HOST_ACCESS = {"cap_add": ["SYS_ADMIN"]}
@@ -133,7 +135,7 @@ def test_stack_file_can_adopt_access_control_and_remove_it_only_with_flag(server
     deploy_services(web=process(ports=[{"target": 80, "x-ingress": {"allow": "10.0.0.0/8"}}]))
     with pytest.raises(FailedPrecondition, match=r"would remove allow=10\.0\.0\.0/8"):
         deploy_services(web=process(ports=["80"]))
-    assert "removes or changes allow=10.0.0.0/8" in deploy_services(web=process(ports=["80"]), drops=True)
+    assert "removes allow=10.0.0.0/8" in deploy_services(web=process(ports=["80"]), drops=True)
 
 
 @pytest.mark.parametrize("login", [{"basic-auth": "users"}, {"forward-auth": "shop_login:80/$a"}])
@@ -168,14 +170,16 @@ def test_stack_file_can_remove_own_access_control_after_manual_scaling(tmp_path:
                 )
                 assert (ALLOW in web.spec.annotations.labels) == bool(labels)
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())
 
 
 @pytest.mark.parametrize("flags", [("--replicas", "2"), ("--label-add", f"{ALLOW}=10.1.0.0/16")])
 def test_stack_file_can_change_access_control_without_history(server: ControlServer, flags: Any) -> None:
     deploy_services(web=process(labels={ALLOW: "10.0.0.0/8"}, ports=["80"]))
     update(*flags)
-    assert "removes or changes allow=" in deploy_services(web=process(labels={ALLOW: "10.2.0.0/16"}, ports=["80"]))
+    output = deploy_services(web=process(labels={ALLOW: "10.2.0.0/16"}, ports=["80"]))
+    assert "changes allow=" in output
+    assert "to 10.2.0.0/16" in output
 
 
 def test_stack_file_can_edit_manual_access_control_but_not_revert_it(tmp_path: Path) -> None:
@@ -196,7 +200,7 @@ def test_stack_file_can_edit_manual_access_control_but_not_revert_it(tmp_path: P
             await allow("10.1.0.0/16")  # This changes nothing, so the last deployed spec stays the same.
             await allow("10.2.0.0/16")
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())
 
 
 def test_change_of_driver_does_not_drop_access_control(server: ControlServer) -> None:
@@ -254,7 +258,7 @@ def test_secret_and_config_that_become_admin_only_get_data_from_file(tmp_path: P
                 assert (await client.secrets.get(container.secrets[0].secret_id)).number == version
                 assert (await client.configs.get(container.configs[0].config_id)).spec.data == OWN.encode()
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())
 
 
 def test_login_services_are_created_after_services_that_protect_them(server: ControlServer) -> None:
@@ -277,7 +281,7 @@ def test_deployment_fails_if_secret_is_rotated_before_it_is_protected(tmp_path: 
             with pytest.raises(Conflict, match="rotated by another client"):
                 await check_not_rotated(client, plan, keys)
 
-    run_async(scenario())
+    run_in_virtual_time(scenario())
 
 
 def test_procfile_keeps_resources_that_percentage_targets_refer_to(
@@ -302,6 +306,20 @@ def test_missing_tag_stops_deployment_before_any_change(server: ControlServer) -
     assert not any((server.state.services, server.state.secrets, server.state.networks))
     deploy(content, wait=False, resolve_image="never")
     deploy(content, wait=False)  # The service already has this image, so the nodes may have it.
+
+
+def test_service_create_takes_protected_port_only_if_flag_requests_it(
+    server: ControlServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server.commit(create(a_node("rootless")))
+    command = ["service", "create", "--detach", "--label=com.docker.stack.namespace=shop", "--publish=8080:80"]
+    program = ["--driver=process", "--", "serve"]
+    assert main([*command, "--name=shop_old", f"--label={ALLOW}=10.0.0.0/8", *program]) == 0
+    assert "clients can bypass the access controls of shop_old" in capsys.readouterr().err
+    assert main(["service", "rm", "shop_old"]) == 0
+    assert main([*command, "--name=shop_new", *program]) == 1
+    assert "confirm the removal with --drop-settings" in capsys.readouterr().err
+    assert main([*command, "--name=shop_new", "--drop-settings", *program]) == 0
 
 
 def test_service_update_removes_protection_only_if_flag_requests_it(server: ControlServer) -> None:

@@ -224,7 +224,8 @@ async def run_manager(directory: Path) -> AsyncIterator[Manager]:
         await eventually(lambda: swarm.running("shop_web"))
         await swarm.update("shop_web", lambda spec: replace(spec, task=replace(spec.task, driver_options=OPTIONS)))
 
-        bus = MemoryBus(network, identity=identity, process="gateway")
+        bus = MemoryBus(network, process="gateway")
+        bus.set_identity(identity)
         stack.push_async_callback(bus.close)
         runtime = AppDependencies(
             process="gateway",
@@ -238,6 +239,7 @@ async def run_manager(directory: Path) -> AsyncIterator[Manager]:
         settings.run_dir.mkdir(exist_ok=True)
         web = WebApp(WebSettings(state_dir=directory, listen_http=address), runtime)
         gateway = GatewayApp(settings, runtime, make_plane=lambda confirmed: NoPlane())
+        gateway._link.set_managers(())  # Otherwise, rollouts would wait for the missing data plane to confirm routes.
         for app in gateway, web:
             await app.start()
             stack.push_async_callback(app.stop)

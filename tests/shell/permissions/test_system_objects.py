@@ -326,7 +326,8 @@ def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
         "swarmbus.drivers", "swarmbus.service", "swarmbus.stand-ins", "swarmbus.deb", "swarmbus.caller",
         "swarmbus.build",  # a label of Docker images
         "swarmbus.migration",  # a label of services in Docker Swarm
-        "swarmbus.former_generation",  # a setting of PostgreSQL
+        "swarmbus.loopback-ports",  # a label that the Docker driver gives its containers
+        "swarmbus.former_generation", "swarmbus.caller_schemas",  # settings of PostgreSQL
         "swarmbus.migrated.",  # a label of nodes, which only admins can change
     }  # fmt: skip  # several items per line
     found = {

@@ -21,7 +21,7 @@ from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import Op, create
-from tests.support.components.raft_managers import CLUSTER, RaftManager, RaftManagers, run_with_managers
+from tests.support.components.raft_managers import CLUSTER, RaftManager, RaftManagers, simulate_managers
 from tests.support.fakes.memory_bus import MemoryBus
 from tests.support.waiting import scaled
 
@@ -57,7 +57,7 @@ def test_single_member_leads_and_accepts_writes(tmp_path: Path) -> None:
         assert (await client.propose([node("x")])).version == 1
         assert await client.read_barrier() == 1
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_three_members_survive_leader_loss_and_restart_with_equal_state(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_three_members_survive_leader_loss_and_restart_with_equal_state(tmp_path
         assert await third.client().read_barrier() == 51
         await versions_equal(raft_cluster, "a", "b", "c")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_member_joins_during_writes(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_member_joins_during_writes(tmp_path: Path) -> None:
         assert (await client.status()).version == written
         await versions_equal(raft_cluster, "a", "b", "c")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_autolock_can_be_enabled_during_concurrent_writes(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_autolock_can_be_enabled_during_concurrent_writes(tmp_path: Path) -> Non
         async with asyncio.timeout(scaled(10)):
             await asyncio.gather(*writing)
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_joining_member_fetches_snapshot_when_far_behind(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_joining_member_fetches_snapshot_when_far_behind(tmp_path: Path) -> None
         await raft_cluster.grow("b")
         await versions_equal(raft_cluster, "a", "b")
 
-    run_with_managers(tmp_path, scenario, snapshot_log_bytes=200_000)
+    simulate_managers(tmp_path, scenario, snapshot_log_bytes=200_000)
 
 
 def big_node(name: str) -> Op:
@@ -159,7 +159,7 @@ def test_joining_member_becomes_voter_only_after_it_knows_other_members(tmp_path
             await leader.app.driver.turned.wait()
         assert joiner.app.member.log.membership.latest.ids >= {"a", "b"}
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_joining_member_becomes_voter_only_after_applying_log(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ def test_joining_member_becomes_voter_only_after_applying_log(tmp_path: Path) ->
             await leader.app.driver.turned.wait()
         assert len(joiner.app.member.machine.state.nodes) == 40
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_two_managers_reconnect_when_one_changed_address_while_both_were_down(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_two_managers_reconnect_when_one_changed_address_while_both_were_down(tm
         )
         assert len(status.members) == 2
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_joining_member_finds_leader_whose_address_changed(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_joining_member_finds_leader_whose_address_changed(tmp_path: Path) -> No
         await joiner.start()
         await raft_cluster.until(joiner, lambda status: member_ids(status) == {"a", "b"})
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def addresses(status: store.RaftStatus) -> set[str]:
@@ -250,7 +250,7 @@ def test_queued_membership_change_does_not_busy_loop(tmp_path: Path) -> None:
         second.cancel()
         await asyncio.gather(first, second, return_exceptions=True)
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_follower_redirects_to_leader(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ def test_follower_redirects_to_leader(tmp_path: Path) -> None:
         assert rejected.value.details.leader_addr == leader.peer.addr
         assert not rejected.value.details.maybe_executed
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_leadership_transfer_causes_no_failed_writes(tmp_path: Path) -> None:
@@ -278,7 +278,7 @@ def test_leadership_transfer_causes_no_failed_writes(tmp_path: Path) -> None:
         assert not [e for e in outcomes if isinstance(e, SwarmError) and e.details.maybe_executed]
         assert await raft_cluster.leader() is not leader
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 async def join_three(raft_cluster: RaftManagers) -> tuple[RaftManager, list[RaftManager]]:
@@ -308,7 +308,7 @@ def test_cluster_continues_after_member_leaves(tmp_path: Path) -> None:
         await leaving.kill()
         assert (await leader.client().propose([node("x")])).version == 1
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_restarted_member_catches_up_from_leader_that_joined_while_it_was_down(tmp_path: Path) -> None:
@@ -324,7 +324,7 @@ def test_restarted_member_catches_up_from_leader_that_joined_while_it_was_down(t
         await raft_cluster.until(away, lambda status: status.version == 1 and status.leader == "d")
         await versions_equal(raft_cluster, "a", "b", "c", "d")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_removed_member_cannot_rejoin_with_old_state(tmp_path: Path) -> None:
@@ -337,7 +337,7 @@ def test_removed_member_cannot_rejoin_with_old_state(tmp_path: Path) -> None:
         with pytest.raises(FailedPrecondition, match="was removed"):
             await leader.app.roster.add_or_update_member(remembered)
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_removed_member_learns_of_removal_without_disrupting_cluster(tmp_path: Path) -> None:
@@ -356,7 +356,7 @@ def test_removed_member_learns_of_removal_without_disrupting_cluster(tmp_path: P
         assert leaving.name not in member_ids(await leader.status())
         await leader.client().propose([node("x")])
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> None:
@@ -370,7 +370,7 @@ def test_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> None:
         await call(leader, store.LEAVE, store.LeaveRequest(node_id=NodeId(dead.name)))
         assert member_ids(await leader.status()) == {leader.name, other.name}
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_leaving_leader_transfers_leadership_and_redirects(tmp_path: Path) -> None:
@@ -384,7 +384,7 @@ def test_leaving_leader_transfers_leadership_and_redirects(tmp_path: Path) -> No
         await call(successor, store.LEAVE, request)
         await raft_cluster.until(successor, lambda status: leader.name not in member_ids(status))
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_last_member_cannot_leave(tmp_path: Path) -> None:
@@ -394,7 +394,7 @@ def test_last_member_cannot_leave(tmp_path: Path) -> None:
         with pytest.raises(FailedPrecondition, match="last"):
             await call(leader, store.LEAVE, store.LeaveRequest(node_id=NodeId("a")))
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_removed_member_can_rejoin_with_empty_directory(tmp_path: Path) -> None:
@@ -408,7 +408,7 @@ def test_removed_member_can_rejoin_with_empty_directory(tmp_path: Path) -> None:
         await raft_cluster.until(leaving, lambda status: leaving.name in member_ids(status))
         await versions_equal(raft_cluster, "a", "b", "c")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_member_with_lost_directory_rejoins_under_same_name(tmp_path: Path) -> None:
@@ -422,7 +422,7 @@ def test_member_with_lost_directory_rejoins_under_same_name(tmp_path: Path) -> N
         await raft_cluster.until(wiped, lambda status: status.state == "follower" and status.version == 1)
         await versions_equal(raft_cluster, "a", "b", "c")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_member_address_changes_without_rejoining(tmp_path: Path) -> None:
@@ -437,7 +437,7 @@ def test_member_address_changes_without_rejoining(tmp_path: Path) -> None:
         await leader.client().propose([node("x")])
         await versions_equal(raft_cluster, "a", "b", "c")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_force_new_cluster_keeps_state_and_has_no_effect_on_second_start(tmp_path: Path) -> None:
@@ -460,7 +460,7 @@ def test_force_new_cluster_keeps_state_and_has_no_effect_on_second_start(tmp_pat
         assert member_ids(await survivor.status()) == {survivor.name, other.name}
         assert (await survivor.status()).forced_at > (await other.status()).forced_at == 0
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_force_new_cluster_has_no_effect_after_member_has_joined_again(tmp_path: Path) -> None:
@@ -476,7 +476,7 @@ def test_force_new_cluster_has_no_effect_after_member_has_joined_again(tmp_path:
         await raft_cluster.until(member, lambda status: status.leader is not None)
         assert member_ids(await member.status()) == {"a", "b", "c"}
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_join_is_rejected_when_new_member_is_unreachable(tmp_path: Path) -> None:
@@ -486,7 +486,7 @@ def test_join_is_rejected_when_new_member_is_unreachable(tmp_path: Path) -> None
         with pytest.raises(FailedPrecondition, match="could not connect to prospective new cluster member"):
             await request_join(leader, "x", "x:9")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 async def request_join(leader: RaftManager, name: str, raft_addr: str) -> None:
@@ -507,7 +507,7 @@ def test_join_is_rejected_when_address_belongs_to_another_member(tmp_path: Path)
         with pytest.raises(FailedPrecondition, match="b:202 is node b, not x"):
             await request_join(leader, "x", "b:202")
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_joining_member_does_not_become_voter_when_it_does_not_catch_up(tmp_path: Path) -> None:
@@ -529,7 +529,7 @@ def test_joining_member_does_not_become_voter_when_it_does_not_catch_up(tmp_path
         await leader.client().propose([node("written without the joiner")])
         await bus.close()
 
-    run_with_managers(tmp_path, scenario, join_timeout_s=0.3)
+    simulate_managers(tmp_path, scenario, join_timeout_s=0.3)
 
 
 def test_store_replica_keeps_receiving_changes_after_raft_process_restarts(tmp_path: Path) -> None:
@@ -553,7 +553,7 @@ def test_store_replica_keeps_receiving_changes_after_raft_process_restarts(tmp_p
         await asyncio.gather(following, return_exceptions=True)
         await replica.close()
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_oversized_transaction_is_rejected_with_its_size(tmp_path: Path) -> None:
@@ -563,4 +563,4 @@ def test_oversized_transaction_is_rejected_with_its_size(tmp_path: Path) -> None
         with pytest.raises(InvalidArgument, match="more than 1572864 bytes"):
             await leader.client().propose([create(Node(id=NodeId("big"), remote_addr="x" * 1_600_000))])
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)

@@ -13,7 +13,7 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.state.transaction import ANY_VERSION, build_update_op, create
-from tests.support.components.raft_managers import RaftManagers, run_with_managers
+from tests.support.components.raft_managers import RaftManagers, simulate_managers
 
 
 def test_joining_member_retries_with_new_leader_when_its_membership_entry_is_lost(tmp_path: Path) -> None:
@@ -40,7 +40,7 @@ def test_joining_member_retries_with_new_leader_when_its_membership_entry_is_los
             raft_cluster.network.restore("d", other)
         await raft_cluster.until(successor, lambda status: "d" in {member.node_id for member in status.members})
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_certificate_renewed_while_there_is_no_leader_is_registered_with_next_leader(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_certificate_renewed_while_there_is_no_leader_is_registered_with_next_le
             first_member, lambda status: b"renewed" in {member.certificate for member in status.members}
         )
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_manager_is_dialed_with_its_newest_certificate(
@@ -76,7 +76,7 @@ def test_manager_is_dialed_with_its_newest_certificate(
         (found,) = other.app._registration.other_managers(by_log=True)
         assert found.certificate == b"renewed"
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def manager_with_desired_role(name: str, role: Role) -> Node:
@@ -115,7 +115,7 @@ def test_manager_rejoins_raft_after_quick_demotion_and_promotion_that_it_missed(
         await moved.start()  # the election decides which member leads
         await raft_cluster.until(moved, lambda status: status.leader is not None and status.version == 3)
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)
 
 
 def test_member_excluded_by_force_new_cluster_keeps_its_state_and_cannot_rejoin(tmp_path: Path) -> None:
@@ -139,4 +139,4 @@ def test_member_excluded_by_force_new_cluster_keeps_its_state_and_cannot_rejoin(
         with pytest.raises(FailedPrecondition, match="was removed"):
             await survivor.app.roster.add_or_update_member(record)
 
-    run_with_managers(tmp_path, scenario)
+    simulate_managers(tmp_path, scenario)

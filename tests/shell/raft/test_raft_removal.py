@@ -174,3 +174,16 @@ def test_removed_manager_remembers_removal_after_restart(tmp_path: Path) -> None
         assert is_removed(await removed.status())
 
     run_with_managers(tmp_path, scenario)
+
+
+def test_only_store_of_demoted_manager_may_be_deleted(tmp_path: Path) -> None:
+    async def scenario(managers: RaftManagers) -> None:
+        await managers.grow("a", "b", "c")
+        leader = await managers.leader()
+        demoted = next(NodeId(name) for name in managers.all if name != leader.name)
+        await leader.app.roster.remove_member(demoted)
+        status = await leader.status()
+        assert status.get_lineage_for(demoted) == ""
+        assert status.get_lineage_for(NodeId("unknown")) is None
+
+    run_with_managers(tmp_path, scenario)

@@ -17,7 +17,7 @@ from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.state.transaction import create
-from tests.support.components.raft_managers import RaftManager, RaftManagers, run_with_managers
+from tests.support.components.raft_managers import RaftManager, RaftManagers, simulate_managers
 
 
 def follows(version: int, status: RaftStatus) -> bool:
@@ -58,7 +58,7 @@ def test_manager_restored_from_old_disk_gets_new_incarnation_id_before_it_votes(
         assert restored.app.member.record.incarnation != before
         assert not any(each.is_older for each in (await leader.status()).members)
 
-    run_with_managers(tmp_path / "homes", scenario)
+    simulate_managers(tmp_path / "homes", scenario)
 
 
 @pytest.mark.parametrize("knows_it", [False, True])
@@ -84,7 +84,7 @@ def test_manager_recovers_even_when_same_disk_snapshot_is_restored_repeatedly(tm
             await raft_cluster.until(restored, partial(follows, written.version))
         assert not any(each.is_older for each in (await leader.status()).members)
 
-    run_with_managers(tmp_path / "homes", scenario)
+    simulate_managers(tmp_path / "homes", scenario)
 
 
 @pytest.mark.parametrize("has_store", [True, False])
@@ -113,7 +113,7 @@ def test_restored_manager_finds_cluster_when_all_known_peers_were_replaced(tmp_p
         status = await raft_cluster.until(restored, lambda status: status.state == "follower")
         assert {member.node_id for member in status.members} == {"a", "c", "d"}
 
-    run_with_managers(tmp_path / "homes", scenario)
+    simulate_managers(tmp_path / "homes", scenario)
 
 
 def test_manager_exits_with_recovery_steps_when_restored_to_state_from_before_others_joined(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_manager_exits_with_recovery_steps_when_restored_to_state_from_before_ot
                 await first.serving
             await first.stop_failed()
 
-    run_with_managers(tmp_path / "homes", scenario)
+    simulate_managers(tmp_path / "homes", scenario)
 
 
 def test_restored_single_manager_keeps_running_and_rejects_joining_member_with_newer_log(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_restored_single_manager_keeps_running_and_rejects_joining_member_with_n
         assert first.serving is not None
         assert not first.serving.done()
 
-    run_with_managers(tmp_path / "homes", scenario)
+    simulate_managers(tmp_path / "homes", scenario)
 
 
 def test_force_new_cluster_clears_stale_state_flag_of_restored_manager(tmp_path: Path) -> None:
@@ -186,4 +186,4 @@ def test_force_new_cluster_clears_stale_state_flag_of_restored_manager(tmp_path:
         await raft_cluster.until(restored, lambda status: status.ready)
         assert not restored.app.member.is_stale
 
-    run_with_managers(tmp_path / "homes", scenario)
+    simulate_managers(tmp_path / "homes", scenario)

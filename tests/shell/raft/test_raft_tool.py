@@ -281,7 +281,6 @@ def test_raft_tool_reports_node_that_was_never_manager(tmp_path: Path, capsys: p
     assert "contains no Raft store" in capsys.readouterr().err
 
 
-@pytest.mark.process
 def test_supervisor_raft_runs_raft_tool(tmp_path: Path) -> None:
     directory = create_stores(tmp_path, "a")["a"]
     command = [sys.executable, "-P", "-m", "swarmbus.cli.supervisor", "raft", "verify", "--state-dir", str(directory)]

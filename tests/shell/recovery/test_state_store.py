@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +20,8 @@ from swarmbus.features.recovery.core import store_service as store
 from swarmbus.features.recovery.programs.repositories import IMAGES
 from swarmbus.features.recovery.programs.requests import run_request
 from swarmbus.features.recovery.workflows import state_store
+from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
@@ -93,6 +96,13 @@ def test_damaged_state_falls_back_to_previous_without_writing(cluster: Cluster, 
     with pytest.raises(FailedPrecondition, match="another recovery kit"):
         cluster.request(store.Probe(to=cluster.to))
     assert before == {each: each.stat().st_mtime_ns for each in cluster.bucket.rglob("*")}
+
+
+def test_outage_is_not_reported_as_damaged_state(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ResticRepository, "run", Mock(side_effect=FailedPrecondition("connection refused")))
+    monkeypatch.setattr(ResticRepository, "read_listing", lambda _: Listing(failure=ListingFailure.UNREACHABLE))
+    with pytest.raises(state_store.DestinationUnreachable):
+        cluster.request(store.ReadState(to=cluster.to, snapshot_id="0" * 64))
 
 
 def test_emptied_destination_is_filled_again(cluster: Cluster) -> None:

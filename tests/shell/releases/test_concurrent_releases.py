@@ -209,7 +209,7 @@ def test_failed_rollback_of_rename_can_be_repeated(
 ) -> None:
     original, created = Services.create, set[str]()
 
-    async def create_once(services: Services, spec: ServiceSpec) -> Service:
+    async def create_once(services: Services, spec: ServiceSpec, **_: bool) -> Service:
         if spec.annotations.name in created & rejected:
             raise FailedPrecondition("rejected")
         created.add(spec.annotations.name)
@@ -314,7 +314,7 @@ def test_rename_keeps_service_when_replacement_is_superseded(run: Any, monkeypat
 
 
 def test_rename_fails_when_conflict_follows_removal(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def reject(*_: object) -> Service:
+    async def reject(*_: object, **__: bool) -> Service:
         raise AlreadyExists("the name is taken")
 
     async def test(blog: Blog) -> None:

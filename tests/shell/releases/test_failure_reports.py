@@ -8,10 +8,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.releases.core.rollout.failures import TaskFailure
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
+from swarmbus.features.releases.workflows.rollout.failure_reports import describe_exit, describe_failure
 from swarmbus.kit.messages.control import TaskList, TaskReply
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus, UpdateStatus
@@ -38,3 +39,19 @@ def test_report_shows_released_task_after_rollback_to_broken_version(state: Task
     error = asyncio.run(describe_failure(context, service, failure, ReleasePlan(stack="shop", steps=(step,))))
     assert error.__notes__[0] == f"    output of {shown}"
     assert f"swarmctl logs {shown}" in error.__notes__[-1]
+
+
+def test_report_of_rejected_task_has_remedy_instead_of_logs() -> None:
+    service = Service(id=ServiceId("s"), spec=BARE)
+    status = TaskStatus(state=TaskState.REJECTED, error=str(build_missing_directory_error("/mnt/data", "")))
+    context = Mock(fetch_node_names=AsyncMock(return_value={}))
+    task = Task(id=TaskId("t"), service_id=service.id, spec_version=1, status=status)
+    context.client.tasks.get = AsyncMock(return_value=TaskReply(task=task))
+    context.client.last_log_lines = AsyncMock(return_value=[])
+    failure = TaskFailure(task.id, Mock(job=False, stage=Stage.FAILED))
+    for report in (
+        describe_failure(context, service, failure, ReleasePlan(stack="shop")),
+        describe_exit(context, service, task),
+    ):
+        (hint,) = asyncio.run(report).__notes__
+        assert "mount the disk that has /mnt/data" in hint

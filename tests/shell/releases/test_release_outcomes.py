@@ -153,7 +153,7 @@ def restart(spec: ServiceSpec) -> ServiceSpec:
 def test_release_is_not_rolled_back_while_its_database_stays_removed(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     file, data = {"volumes": {"data": {}}}, {"volumes": ["data:/data"]}
 
-    async def reject(*_: object) -> Service:
+    async def reject(*_: object, **__: bool) -> Service:
         raise FailedPrecondition("rejected")
 
     async def test(blog: Blog) -> None:

@@ -138,7 +138,7 @@ def test_rollback_creates_removed_service_with_its_config(run: Any) -> None:
 def test_only_service_is_restored_when_its_replacement_is_rejected(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     create = Services.create
 
-    async def reject_new(services: Services, spec: ServiceSpec) -> Service:
+    async def reject_new(services: Services, spec: ServiceSpec, **_: bool) -> Service:
         if spec.annotations.name == "blog_new":
             raise FailedPrecondition("rejected")
         return await create(services, spec)
@@ -156,7 +156,7 @@ def test_only_service_is_restored_when_its_replacement_is_rejected(run: Any, mon
 def test_interrupted_rollback_of_rename_creates_only_service(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     create, failures = Services.create, [Unavailable("the leader has changed")]
 
-    async def fail_once(services: Services, spec: ServiceSpec) -> Service:
+    async def fail_once(services: Services, spec: ServiceSpec, **_: bool) -> Service:
         if spec.annotations.name == "blog_old" and failures:
             raise failures.pop()
         return await create(services, spec)

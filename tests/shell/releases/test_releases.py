@@ -19,11 +19,13 @@ from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.applications.workflows.environment import change_variables
+from swarmbus.features.releases.cli.deploy_command import CommandDeployment
 from swarmbus.features.releases.core.rollout.events import Probe
 from swarmbus.features.releases.records import (
     RELEASE_KIND,
     RELEASES_MAX,
     PlanAction,
+    ReleaseError,
     ReleasePlan,
     ReleaseState,
     ReleaseStatus,
@@ -61,7 +63,7 @@ from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.permissions.test_sensitive_markers import Manager, run_manager
-from tests.support.running import run_async
+from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import eventually, scaled
 
 QUICK = {"update_config": {"monitor": "10ms"}, "rollback_config": {"monitor": "10ms"}}
@@ -161,7 +163,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[
                     await asyncio.sleep(0.01)
             await test(Blog(manager))
 
-    return lambda test: run_async(scenario(test))
+    return lambda test: run_in_virtual_time(scenario(test))
 
 
 def test_history_has_author_file_and_outcome(run: Any) -> None:
@@ -738,6 +740,23 @@ def test_task_that_its_node_stopped_does_not_fail_release(run: Any) -> None:
         assert await blog.outcomes() == [ReleaseState.DEPLOYING]
         deploying.cancel()
         await asyncio.wait([deploying])
+
+    run(test)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_detached_client_mentions_unchecked_settings_only_if_release_continues(run: Any, has_failed: bool) -> None:
+    async def test(blog: Blog) -> None:
+        messages: list[str] = []
+        context = Context(blog.client, CallbackReporter(lambda event: messages.append(event.message)))
+        options = DeployOptions(name="blog", wait=False)
+        content = render(web={"image": "v1", "command": "gunicorn blog.wsgi", "ports": ["8000:8000"]})
+        deployment = CommandDeployment(context, options, DeploymentObserver())
+        await deployment.run(await load_stack(context, [("a", content)], options))
+        if has_failed:
+            deployment.status = replace(deployment.status, errors=(ReleaseError(code=9, message="failed"),))
+        await deployment.report_settings("blog")
+        assert any("when the release has finished" in each for each in messages) is not has_failed
 
     run(test)
 

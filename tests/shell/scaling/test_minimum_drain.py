@@ -214,6 +214,31 @@ def test_new_allow_list_is_pending_until_gateway_acknowledges_it(is_new_leader: 
     assert not cluster.routing.is_access_change_pending(service.id)
 
 
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_access_change_waits_for_data_plane_of_crashed_node(comes_back: bool) -> None:
+    cluster = BusyCluster()
+    routing, service, node = cluster.routing, cluster.swarm.service(), cluster.swarm.add_node("crashed")
+
+    def is_pending_after(seconds: float) -> bool:
+        cluster.clock.advance(seconds)
+        routing.flush(cluster.clock.wall(), cluster.clock.wall())
+        return routing.is_access_change_pending(service.id)
+
+    routing._gateways.on_gateway_connected(node.id)
+    routing._gateways.on_gateway_disconnected(node.id, cluster.clock.wall())
+    labels = replace(service.spec.annotations, labels={"swarmbus.ingress.80.allow": "192.0.2.0/24"})
+    cluster.swarm.write(build_update_op(replace(service, spec=replace(service.spec, annotations=labels))))
+    cluster.is_released_after(0)
+    assert is_pending_after(10)
+    cluster.swarm.set_node_state(node.name, NodeState.DOWN)
+    routing.remove_node(node.id)
+    assert is_pending_after(30)
+    if comes_back:
+        routing._gateways.on_gateway_connected(node.id)
+        routing._gateways.record_route_table_ack(node.id, AckRoutes(epoch=99))
+    assert not is_pending_after(0 if comes_back else 30)
+
+
 def test_allow_list_in_port_is_pending_until_the_port_is_allocated() -> None:
     cluster = BusyCluster()
     service = cluster.swarm.service()

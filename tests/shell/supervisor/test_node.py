@@ -80,9 +80,24 @@ def alive(pid: int) -> bool:
     return True
 
 
-def test_new_node_gets_identity_becomes_ready_and_stops_cleanly(tmp_path: Path) -> None:
+MODES = {
+    ".": 0o700,
+    "raft": 0o700,
+    "run": 0o700,
+    "worker": 0o700,
+    "certificates": 0o755,
+    "certificates/swarm-root-ca.crt": 0o644,
+    "certificates/swarm-node.crt": 0o644,
+    "certificates/swarm-node.key": 0o600,
+}
+
+
+def test_new_node_gets_identity_and_private_files_and_stops_cleanly(tmp_path: Path) -> None:
+    state = tmp_path / "s"
+
     async def scenario() -> None:
-        async with running(tmp_path) as node:
+        async with running(state) as node:
+            assert {name: (state / name).stat().st_mode & 0o777 for name in MODES} == MODES
             status = node.status()
             assert status.state == "ready"
             assert len(status.node_id) == len(status.cluster_id) == 25
@@ -94,42 +109,8 @@ def test_new_node_gets_identity_becomes_ready_and_stops_cleanly(tmp_path: Path) 
         assert await node.wait_until_closed() is None
 
     run_async(scenario())
-    assert {path.name for path in tmp_path.glob("stopped-*")} == {f"stopped-{c}" for c in CHILDREN if c != "ca"}
-    assert not list((tmp_path / "run").glob("*.sock"))
-
-
-def test_state_directory_has_expected_permissions(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        state = tmp_path / "s"
-        async with running(state):
-            modes = {
-                path.relative_to(state).as_posix(): path.stat().st_mode & 0o777
-                for path in [state, *state.glob("*"), *state.glob("certificates/*")]
-            }
-            expected = {
-                ".": 0o700,
-                "raft": 0o700,
-                "run": 0o700,
-                "worker": 0o700,
-                "certificates": 0o755,
-                "certificates/swarm-root-ca.crt": 0o644,
-                "certificates/swarm-node.crt": 0o644,
-                "certificates/swarm-node.key": 0o600,
-            }
-            assert {name: modes[name] for name in expected} == expected
-
-    run_async(scenario())
-
-
-def test_restart_preserves_node_identity(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running(tmp_path) as node:
-            first = node.status()
-        async with running(tmp_path) as node:
-            again = node.status()
-        assert (again.node_id, again.cluster_id) == (first.node_id, first.cluster_id)
-
-    run_async(scenario())
+    assert {path.name for path in state.glob("stopped-*")} == {f"stopped-{c}" for c in CHILDREN if c != "ca"}
+    assert not list((state / "run").glob("*.sock"))
 
 
 def test_node_starts_only_once_and_stop_is_idempotent(tmp_path: Path) -> None:
@@ -151,20 +132,23 @@ def test_node_starts_only_once_and_stop_is_idempotent(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-@pytest.mark.parametrize("child", CHILDREN)
-def test_killed_child_is_restarted(tmp_path: Path, child: str) -> None:
+def test_killed_child_is_restarted(tmp_path: Path) -> None:
+    async def kill(node: Node, child: str) -> None:
+        before = pids(node)
+        os.kill(before[child], signal.SIGKILL)
+        await eventually(lambda: pids(node)[child] not in {0, before[child]} and child in node.ready_children)
+        assert {name for name, pid in pids(node).items() if pid != before[name]} == {child}
+        assert node.stage is NodeStage.READY, child
+
     async def scenario() -> None:
         async with running(tmp_path) as node:
-            before = pids(node)
-            os.kill(before[child], signal.SIGKILL)
-            await eventually(lambda: pids(node)[child] not in {0, before[child]} and child in node.ready_children)
-            others = {name: pid for name, pid in before.items() if name != child}
-            assert {name: pid for name, pid in pids(node).items() if name != child} == others
-            assert node.stage is NodeStage.READY
+            for child in CHILDREN:
+                await kill(node, child)
 
     run_async(scenario())
 
 
+@pytest.mark.crashes("told to break")
 def test_child_process_with_failed_assertion_is_logged_and_restarted(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -215,19 +199,6 @@ def test_forced_stop_does_not_wait_for_unresponsive_child(tmp_path: Path) -> Non
     run_async(scenario())
 
 
-def test_second_node_on_same_state_directory_is_rejected(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running(tmp_path) as node:
-            other = new_node(tmp_path)
-            other.start()
-            error = await other.wait_until_closed()
-            assert isinstance(error, FailedPrecondition)
-            assert str(os.getpid()) in str(error)
-            assert node.stage is NodeStage.READY
-
-    run_async(scenario())
-
-
 def test_start_fails_cleanly_when_port_is_in_use(tmp_path: Path) -> None:
     async def scenario() -> None:
         import socket
@@ -246,7 +217,7 @@ def test_start_fails_cleanly_when_port_is_in_use(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_manager_list_from_agent_is_saved_and_sent_to_child_processes(tmp_path: Path) -> None:
+def test_manager_list_is_sent_to_child_processes_and_survives_restart_with_identity(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:
             bus = ZmqBus(process="agent", clock=SystemClock())
@@ -266,6 +237,7 @@ def test_manager_list_from_agent_is_saved_and_sent_to_child_processes(tmp_path: 
         assert "10.0.0.2:4242" in (tmp_path / "state.json").read_text()
         async with running(tmp_path) as node:
             assert peer in node.known_managers
+            assert (node.status().node_id, node.status().cluster_id) == (status.node_id, status.cluster_id)
 
     run_async(scenario())
 
@@ -350,15 +322,22 @@ def test_node_retries_join_address_when_network_comes_up_late(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_failed_start_of_second_node_leaves_files_of_running_node_intact(tmp_path: Path) -> None:
+def test_second_node_on_same_state_directory_is_rejected_and_leaves_first_intact(tmp_path: Path) -> None:
+    async def start_other() -> None:
+        other = new_node(tmp_path)
+        other.start()
+        error = await other.wait_until_closed()
+        assert isinstance(error, FailedPrecondition)
+        assert str(os.getpid()) in str(error)
+
     async def scenario() -> None:
         node = new_node(tmp_path)
         node.start()
         await eventually((tmp_path / "run" / "supervisor.sock").exists)
-        other = new_node(tmp_path)
-        other.start()
-        assert await other.wait_until_closed() is not None
+        await start_other()
         await node.ready()
+        await start_other()
+        assert node.stage is NodeStage.READY
         await node.stop()
 
     run_async(scenario())

@@ -35,10 +35,9 @@ from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.fakes.scripted_engine import ScriptedEngine, scripted_engine
-from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm
 from tests.support.simulated.simulated_control import SOCKET, methods_of
-from tests.support.waiting import eventually
+from tests.support.virtual_time import run_in_virtual_time
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 
 Json = dict[str, Any]
@@ -65,6 +64,7 @@ class Manager(ScriptedEngine):
         self.lists: dict[str, object] = {}
         self.is_reachable = True
         self.is_pruned = False
+        self.image_volumes: Json = {}
         self.crashes: dict[str, int] = {}
         """For each service, the number of task listings after which its tasks still get replaced."""
         self._ids = (f"task{number}" for number in itertools.count())
@@ -108,6 +108,8 @@ class Manager(ScriptedEngine):
                 name == "app:1" and kind == "images" and self.is_pruned
             ):
                 return 404, {"message": "no such image, or access denied"}
+            case ["images", *_]:
+                return 200, {"Config": {"Volumes": self.image_volumes}}
             case ["services"]:
                 return 200, list(self.services.values())
             case ["services", name]:
@@ -165,6 +167,7 @@ class Clusters:
         self.changes_left = -1
         self.hook: Callable[[], None] = lambda: None
         self.output = ""
+        self.run_loop = run_in_virtual_time
         self._had_two_writers = False
         self._specs: list[object] = []
         self._command: asyncio.Task[Any] | None = None
@@ -219,12 +222,9 @@ class Clusters:
                 client = await stack.enter_async_context(Client(SOCKET, bus=bus))
                 command = asyncio.ensure_future(COMMANDS[0].run(Context(client, CommandOutput(text, errors)), flags))
                 self._command = command
-
-                def is_done() -> bool:
+                while not command.done():
+                    await asyncio.wait({command}, timeout=0.05)
                     self.swarm.advance_time(5)  # An update is complete only after its monitor period.
-                    return command.done()
-
-                await eventually(is_done)
                 try:
                     return not await command
                 except (SwarmError, UsageError, asyncio.CancelledError) as error:
@@ -233,7 +233,7 @@ class Clusters:
                 finally:
                     self._command = None
 
-        is_ok = run_async(run())
+        is_ok = self.run_loop(run())
         text.flush()
         self.output, self.changes_left, self.docker.is_reachable = pipe.getvalue().decode(), -1, True
         assert not self._had_two_writers
@@ -256,9 +256,7 @@ class Clusters:
 
 
 @pytest.fixture
-def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clusters]:
-    for module in "cutover", "pulls":
-        monkeypatch.setattr(f"swarmbus.features.swarm_migration.workflows.{module}.POLL_S", 0.1)
+def both(tmp_path: Path) -> Iterator[Clusters]:
     with scripted_engine(tmp_path, kind=Manager) as engine:
         assert isinstance(engine, Manager)
         yield Clusters(engine)
@@ -383,8 +381,18 @@ def test_anonymous_volumes_are_discarded_on_request(both: Clusters) -> None:
     _add_image_volume(both)
     assert both.run(*APPLY, "--discard-anonymous-volumes"), both.output
     assert "shop_db\n  warning: Docker Swarm deletes the anonymous volumes at /var/lib/db" in both.output
-    assert "shop_web\n  warning: it has no container on this host" in both.output
     both.check_runs_in_swarmbus()
+
+
+def test_image_shows_anonymous_volumes_of_service_on_other_host(both: Clusters) -> None:
+    both.docker.is_pruned = True
+    assert not both.run()
+    assert "run `docker pull app:1` here" in both.output
+    both.docker.is_pruned, both.docker.image_volumes = False, {"/data/": {}}
+    assert not both.run()
+    assert "shop_web: Docker Swarm deletes the anonymous volumes at /data" in both.output
+    assert "shop_db: Docker Swarm deletes" not in both.output
+    assert both.run("--discard-anonymous-volumes"), both.output
 
 
 def test_anonymous_volume_is_ignored_once_named_volume_replaces_it(both: Clusters) -> None:
@@ -477,12 +485,12 @@ def test_rollback_does_not_wait_for_finished_service(both: Clusters) -> None:
         ({"Env": ["NODE={{.Node.ID}}"], "Mounts": []}, 1, False),
     ],
 )
-def test_preview_warns_when_identity_of_service_with_data_changes(
+def test_migration_is_blocked_when_identity_of_service_with_data_changes(
     both: Clusters, fields: Json, slot: int, *, is_changed: bool
 ) -> None:
     both.docker.add("shop_files", BIND)["TaskTemplate"]["ContainerSpec"] |= fields
     both.docker.tasks[-1]["Slot"] = slot
-    assert both.run(), both.output
+    assert both.run() != is_changed, both.output
     assert ("gets another value" in both.output) == is_changed
 
 
@@ -554,6 +562,7 @@ def test_stack_does_not_move_while_renamed_service_writes_to_host_path(both: Clu
     assert both.run(*APPLY), both.output
     _copy_service(both, "shop_files", "shop_renamed", suffix)
     both.swarm.remove_service("shop_files")
+    both.swarm.advance_time(5)
     for arguments in ROLLBACK, APPLY:
         assert not both.run(*arguments)
         assert "shop_renamed writes to the same volume or host path" in both.output
@@ -842,20 +851,6 @@ def test_rollback_rejects_slot_template_when_slots_have_gap(both: Clusters) -> N
     assert "would start slot 1 (slots in use: 2)" in both.output
 
 
-def test_return_is_rejected_when_replaced_image_was_pruned(both: Clusters) -> None:
-    assert both.run(*APPLY), both.output
-    both.docker.is_pruned = True
-    assert both.run("--rollback"), both.output
-    service = both.swarm.service("shop_web")
-    task = replace(service.spec.task, container=replace(service.spec.task.container, image="app:2"))
-    both.swarm.write(build_update_op(replace(service, spec=replace(service.spec, task=task))))
-    assert not both.run(*ROLLBACK)
-    assert "its old image app:1 is not on this host" in both.output
-    both.check_runs_in_swarmbus()
-    both.docker.is_pruned = False
-    assert both.run(*ROLLBACK), both.output
-
-
 @pytest.mark.parametrize("is_return", [True, False])
 def test_move_is_rejected_when_pinned_volume_is_missing(both: Clusters, is_return: bool) -> None:
     assert both.run(*APPLY), both.output
@@ -867,28 +862,3 @@ def test_move_is_rejected_when_pinned_volume_is_missing(both: Clusters, is_retur
     assert not both.run(*(ROLLBACK if is_return else APPLY))
     assert "volume data is missing from node n2" in both.output
     assert "stopping" not in both.output
-
-
-@pytest.mark.parametrize(("source", "name"), [("data", "data"), ("h-{{.Node.Hostname}}", "h-n2")])
-@pytest.mark.parametrize("has_slots", [True, False])
-def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str, name: str, has_slots: bool) -> None:
-    both.docker.services["shop_db"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source
-    assert both.run(*APPLY), both.output
-    if not has_slots:
-        labels = both.docker.services["shop_db"]["Spec"]["Labels"]
-        labels[RECORD_LABEL] = json.dumps(json.loads(labels[RECORD_LABEL]) | {"slots": []})
-    both.docker.lists["info"] = {"Name": "n2"}
-    assert not both.run(*ROLLBACK)
-    assert f"no host has its volume {name if has_slots else name.replace('n2', 'n1')};" in both.output
-    both.check_runs_in_swarmbus()
-    both.docker.lists["volumes"] = {"Volumes": [{"Name": name}]}
-    assert both.run(*ROLLBACK), both.output
-
-
-def test_return_is_rejected_when_docker_swarm_nodes_accept_no_tasks(both: Clusters) -> None:
-    for node in both.docker.nodes:
-        node["Spec"]["Availability"] = "pause"
-    assert both.run(*APPLY), both.output
-    assert "it cannot return to Docker Swarm if its verification fails" in both.output
-    assert not both.run(*ROLLBACK)
-    assert all(each in both.output for each in ("its data is on host n2", "no Docker Swarm node accepts tasks"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
 import socket
 import subprocess
 import threading
@@ -74,6 +75,7 @@ class Site(ThreadingHTTPServer):
 @pytest.fixture
 def site(both: Clusters, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setattr("swarmbus.features.swarm_migration.core.responses.get_deadline", lambda *_: 0.0)
+    both.run_loop = run_async  # The site has a real socket.
     with Site() as server:
         both.original["shop_web"]["EndpointSpec"] = {"Ports": [{**PORT, "PublishedPort": server.server_port}]}
         both.docker.nodes[0]["Status"]["Addr"] = "127.0.0.1"
@@ -484,3 +486,53 @@ def test_silent_port_in_docker_swarm_is_open_only_when_second_connection_stays_o
         return result
 
     assert run_async(check_port()).reach is reach
+
+
+def test_return_is_blocked_until_user_removes_protection_of_port(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    spec = both.swarm.service("shop_web").spec
+    ports = tuple(replace(each, ingress=specs.IngressConfig(allow=("10.0.0.0/8",))) for each in spec.endpoint.ports)
+    both.swarm.update_service("shop_web", replace(spec, endpoint=replace(spec.endpoint, ports=ports)))
+    assert not both.run(*ROLLBACK)
+    assert "Docker Swarm would publish it without allow=10.0.0.0/8 on port 80" in both.output
+    both.swarm.update_service("shop_web", spec, knows_port_policies=True, drops_protections=True)
+    assert both.run(*ROLLBACK), both.output
+
+
+def test_return_is_rejected_when_replaced_image_was_pruned(both: Clusters) -> None:
+    assert both.run(*APPLY), both.output
+    both.docker.is_pruned = True
+    assert both.run("--rollback"), both.output
+    service = both.swarm.service("shop_web")
+    task = replace(service.spec.task, container=replace(service.spec.task.container, image="app:2"))
+    both.swarm.write(build_update_op(replace(service, spec=replace(service.spec, task=task))))
+    assert not both.run(*ROLLBACK)
+    assert "its old image app:1 is not on this host" in both.output
+    both.check_runs_in_swarmbus()
+    both.docker.is_pruned = False
+    assert both.run(*ROLLBACK), both.output
+
+
+@pytest.mark.parametrize(("source", "name"), [("data", "data"), ("h-{{.Node.Hostname}}", "h-n2")])
+@pytest.mark.parametrize("has_slots", [True, False])
+def test_return_is_rejected_when_engine_lacks_volume(both: Clusters, source: str, name: str, has_slots: bool) -> None:
+    both.docker.services["shop_db"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = source
+    assert both.run(*APPLY), both.output
+    if not has_slots:
+        labels = both.docker.services["shop_db"]["Spec"]["Labels"]
+        labels[standby.RECORD_LABEL] = json.dumps(json.loads(labels[standby.RECORD_LABEL]) | {"slots": []})
+    both.docker.lists["info"] = {"Name": "n2"}
+    assert not both.run(*ROLLBACK)
+    assert f"no host has its volume {name if has_slots else name.replace('n2', 'n1')};" in both.output
+    both.check_runs_in_swarmbus()
+    both.docker.lists["volumes"] = {"Volumes": [{"Name": name}]}
+    assert both.run(*ROLLBACK), both.output
+
+
+def test_return_is_rejected_when_docker_swarm_nodes_accept_no_tasks(both: Clusters) -> None:
+    for node in both.docker.nodes:
+        node["Spec"]["Availability"] = "pause"
+    assert both.run(*APPLY), both.output
+    assert "it cannot return to Docker Swarm if its verification fails" in both.output
+    assert not both.run(*ROLLBACK)
+    assert all(each in both.output for each in ("its data is on host n2", "no Docker Swarm node accepts tasks"))

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node, get_or_build_copy
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
 from swarmbus.features.volume_backups.records import SAVE
@@ -28,8 +29,10 @@ from swarmbus.features.volume_backups.workflows.jobs import (
 from swarmbus.features.volume_backups.workflows.settings import format_settings, get_job_settings
 from swarmbus.features.volume_moves.system_tasks import RECEIVE, MoveReceive
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service
 from swarmbus.kit.model.specs import ReplicatedJob, VolumeCopy
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, nodes, run_cli
@@ -217,18 +220,41 @@ def test_volume_restore_cancels_abandoned_move_of_same_volume(
     assert kinds() & {MoveReceive, Restore} == {Restore}
 
 
-@pytest.mark.parametrize(("is_pinned", "text"), [(False, "was canceled"), (True, "has an unknown result")])
+@pytest.mark.parametrize(
+    ("is_pinned", "text"),
+    [
+        (None, "was canceled: a task still uses the volume,"),
+        (False, "was canceled: alpha has a copy that may have the current data"),
+        (True, "has an unknown result"),
+    ],
+)
 def test_restore_whose_job_disappears_claims_cancellation_only_if_pin_is_unchanged(
-    served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch, is_pinned: bool, text: str
+    served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch, is_pinned: bool | None, text: str
 ) -> None:
     async def remove_job(context, key, request, job):
         await context.client.services.remove(job.id)
-        if is_pinned:
-            add(served, "alpha", "copy", pinned=True)
+        if is_pinned is not None:
+            add(served, "alpha", "copy", pinned=is_pinned)
         raise FailedPrecondition("the job is gone")
 
     monkeypatch.setattr(restore, "finish_restore", remove_job)
     assert text in run_cli(capsys, "volume", "restore", "data", "--as", "copy", code=1)
+
+
+def test_canceled_restore_names_host_that_has_joined_restored_cluster(
+    served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def join_host(context, key, request, job):
+        add(served, "beta", "copy")
+        await context.client.services.remove(job.id)
+        raise FailedPrecondition("the job is gone")
+
+    former, key = build_former_node(NodeId("former"), 1.0), VolumeKey(engine="docker", name="copy")
+    pinned = replace(get_or_build_copy(served.server.state, former.id, key), kept=True)
+    served.call(lambda server: server.commit(create(former), create(pinned)))
+    monkeypatch.setattr(restore, "finish_restore", join_host)
+    output = run_cli(capsys, "volume", "restore", "data", "--as", "copy", "--force", code=1)
+    assert "was canceled: beta has a copy that may have the current data" in output
 
 
 def test_restore_rejects_name_that_matches_both_docker_volume_and_native_volume(

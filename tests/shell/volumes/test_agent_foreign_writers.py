@@ -87,7 +87,7 @@ def find_migrated(container: ForeignContainer, target: WritableLocation, stack: 
     detector.update_node(LABELED)
     entry = Mock(spec_set=["spec", "write_targets", "machine"], write_targets={target})
     entry.spec, entry.machine.status = make_spec(labels={STACK_LABEL: stack}), TaskStatus()
-    wait = run_async(detector.find_migrated(entry))
+    wait = run_async(detector.find_before_start(entry, ()))
     return "" if wait is None else wait.task_error
 
 
@@ -175,7 +175,17 @@ def test_container_waits_for_docker_swarm_service_with_its_name_without_migratio
     detector = ForeignWriterDetector(lambda: {"docker": engine}, list, Mock(hostname="h1"))
     entry = Mock(spec_set=["spec", "write_targets", "machine"], write_targets={target})
     entry.spec, entry.machine.status = make_spec("docker", name="shop_db"), TaskStatus()
-    wait = run_async(detector.find_migrated(entry))
+    wait = run_async(detector.find_before_start(entry, ()))
     assert (wait and wait.remedy) == (
         "run `docker service scale shop_db=0` on a Docker Swarm manager" if waits else None
     )
+
+
+def test_engine_lists_containers_once_before_task_with_pinned_volume_starts() -> None:
+    engine = Engine(replace(OLD, mounts=()))
+    detector = ForeignWriterDetector(lambda: {"docker": engine}, list, Mock(hostname="h1"))
+    entry = Mock(write_targets={VOLUME})
+    entry.spec, entry.machine.status = make_spec("docker"), TaskStatus()
+    for expected in (1, 2):
+        assert run_async(detector.find_before_start(entry, (VOLUME.name,))) is None
+        assert engine.listings == expected

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from swarmbus.agent.core.bind_sources import MISSING, SourceRecord, SourceState, check_source
+from swarmbus.agent.shell.bind_sources import inspect_source
 from swarmbus.dispatcher.core.health.remedies import suggest_exit_fix
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import ContainerSpec, Mount
@@ -137,3 +142,57 @@ def test_source_that_has_always_been_empty_is_accepted(tmp_path: Path) -> None:
             assert await host.starts_task()
 
     run_async(scenario())
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs"])
+def test_source_is_recognized_by_its_disk_and_not_by_device_number(tmp_path: Path, kind: str) -> None:
+    if os.geteuid() or not shutil.which(f"mkfs.{kind}"):
+        pytest.skip(f"needs root and mkfs.{kind}")
+    if kind not in Path("/proc/filesystems").read_text().split():
+        pytest.skip("the kernel hasn't loaded this file system")
+    if not Path("/dev/loop-control").exists():
+        pytest.skip("needs loop devices")
+    script = f"""
+    mkdir data other
+    truncate -s 300M used blank
+    mkfs.{kind} -q used >&2; mkfs.{kind} -q blank >&2
+    mount -o loop used data; touch -d @1 data; "$@"; touch data/rows; umount data
+    mount -o loop blank data; touch -d @1 data; "$@"; umount data
+    mount -o loop blank other; mount -o loop used data; rm data/rows; "$@"
+    """
+    program = (
+        "import msgspec; from swarmbus.agent.shell.bind_sources import inspect_source; "
+        "print(msgspec.json.encode(inspect_source('data')).decode())"
+    )
+    command = ("unshare", "--mount", "sh", "-ec", script, "sh", sys.executable, "-c", program)
+    lines = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, check=True).stdout.splitlines()
+    first, blank, renumbered = (msgspec.json.decode(each, type=SourceState) for each in lines)
+    assert check_source(SourceRecord(accepted=first), blank).rejected
+    assert not check_source(SourceRecord(accepted=first), renumbered).rejected
+
+
+def test_nfs_source_is_identified_by_its_file_handle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This treats the local file system as NFS. Its handles also differ when an inode number is reused."""
+    monkeypatch.setattr("swarmbus.agent.shell.bind_sources.read_mount_points", lambda: {"/": "nfs4"})
+    source = tmp_path / "data"
+    source.mkdir()
+    first = inspect_source(str(source))
+    if not (first and first.is_identity_stable):
+        pytest.skip("needs a file system with file handles")
+    (source / "rows").touch()
+    (source / "rows").unlink()
+    assert not check_source(SourceRecord(accepted=first), inspect_source(str(source)) or MISSING).rejected
+    source.rmdir()
+    source.mkdir()
+    assert check_source(SourceRecord(accepted=first), inspect_source(str(source)) or MISSING).rejected
+
+
+def test_missing_source_is_confirmed_only_by_creating_it_on_that_file_system(tmp_path: Path) -> None:
+    source = tmp_path / "disk" / "data"
+    record = check_source(SourceRecord(used_at=1.0), inspect_source(str(source)) or MISSING)
+    source.mkdir(parents=True)
+    created = inspect_source(str(source)) or MISSING
+    assert not check_source(record, created).rejected
+    assert check_source(record, msgspec.structs.replace(created, mount_point=str(source))).rejected
+    assert check_source(record, msgspec.structs.replace(created, file_system=created.file_system + 1)).rejected

@@ -145,3 +145,17 @@ def test_service_update_removes_protection_only_if_label_names_it(client: docker
     service.update(labels={"swarmbus.drop-settings": "allow"})
     service.reload()
     assert not service.attrs["Spec"]["Labels"]
+
+
+def test_new_service_takes_protected_port_only_if_label_names_protection(client: docker.DockerClient) -> None:
+    def create(name: str, labels: dict[str, str]) -> docker.models.services.Service:
+        labels = {"com.docker.stack.namespace": "shop", **labels}
+        return client.services.create("nginx", name=name, labels=labels, endpoint_spec=EndpointSpec(ports={8080: 80}))
+
+    create("shop_old", {"swarmbus.ingress.80.allow": "10.0.0.0/8"}).remove()
+    for wanted in {}, {"swarmbus.drop-settings": "tls"}:
+        with pytest.raises(APIError, match=r"of shop_old, which moves to shop_new.* swarmbus\.drop-settings=allow"):
+            create("shop_new", wanted)
+    assert (
+        "swarmbus.drop-settings" not in create("shop_new", {"swarmbus.drop-settings": "allow"}).attrs["Spec"]["Labels"]
+    )

@@ -28,7 +28,7 @@ class Lab:
 
     def __init__(self, stack: ExitStack, major: int = 18) -> None:
         self._numbers, self._major = count(), major
-        self.server = stack.enter_context(DatabaseServer(major=major)).create()
+        self.server = stack.enter_context(DatabaseServer(major=major)).fill_with_small_data().start()
         self.server.query("create table orders (name text primary key)")
         self.archiver = stack.enter_context(DatabaseArchiver(self.server)).start()
         self.archiver.catch_up()
@@ -121,7 +121,7 @@ class Member:
                 stdout=output,
                 stderr=output,
             )
-        wait_until(lambda: self._run("").returncode == 0, log.read_text, TIMEOUT_S)
+        wait_until(lambda: any(self._sockets.iterdir()) and self._run("").returncode == 0, log.read_text, TIMEOUT_S)
         return self
 
     def _stop(self, number: signal.Signals) -> None:
@@ -201,9 +201,7 @@ class ReplicatedLab(Lab):
             standby.follow(successor)
 
     def catch_up(self) -> str:
-        position = self.primary.query("select pg_logical_emit_message(true, '', '')")
-        self.archiver.run_program("wait-for-archive", position)
-        return position
+        return self.archiver.wait_for_position(self.primary.query("select pg_logical_emit_message(true, '', '')"))
 
     def wait_for_time(self, at: float) -> None:
         """Wait until the archive has the commits up to a time, even unacknowledged ones."""

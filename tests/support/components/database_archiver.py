@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import subprocess
+from contextlib import chdir
 from pathlib import Path
 from typing import Self
 
 import msgspec
 
 from swarmbus.features.databases import task_contract as contract
-from swarmbus.features.databases.core.archive_manifest import Manifest
+from swarmbus.features.databases.core.archive_manifest import Manifest, parse_lsn
+from swarmbus.features.databases.programs.archive.requests import Request, send_request
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
 from tests.support.components.database_server import PROGRAM, TIMEOUT_S, DatabaseServer, make_task_directory
 from tests.support.waiting import wait_until
@@ -44,8 +46,12 @@ class DatabaseArchiver(DatabaseServer):
 
     def catch_up(self) -> str:
         """Wait until the archive can restore every commit so far, and return that WAL position."""
-        position = self.server.run_program("position").decode().strip()
-        self.run_program("wait-for-archive", position)
+        return self.wait_for_position(self.server.query_as_superuser("select pg_logical_emit_message(true, '', '')"))
+
+    def wait_for_position(self, position: str) -> str:
+        """Send the request of ``wait-for-archive``, without the cost of starting that program."""
+        with chdir(self.work_dir):
+            send_request(Request(program=contract.Program.WAIT_FOR_ARCHIVE, lsn=parse_lsn(position)))
         return position
 
     def describe(self, archive: Path | None = None) -> contract.ArchiveSummary:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.features.databases import task_contract as contract
 from swarmbus.features.databases.core.member_record import MemberRecord, decode_record
-from swarmbus.features.databases.records import MEMBERS, EmptyOrigin, Origin
+from swarmbus.features.databases.records import MEMBERS, Origin
 from swarmbus.kit.model.workloads import leases
 from swarmbus.kit.model.workloads.leases import LeaseAction, LeaseReply, LeaseRequest, LeaseTask
 from swarmbus.kit.runtime.files import read_text_or_empty
@@ -164,6 +164,12 @@ class Member(DatabaseServer):
     def facts(self) -> dict[str, str]:
         return self.status.facts if self.is_running and (self.work_dir / contract.STATUS_FILE).exists() else {}
 
+    def write(self, text: str) -> None:
+        self.query(f"insert into notes values ('{text}')")
+
+    def has_row(self, text: str) -> bool:
+        return self.connect(f"select count(*) > 0 from notes where text = '{text}'").stdout.strip() == b"t"
+
     def signal_processes(self, number: int, title: str = "") -> None:
         """Signal the task's processes whose command line contains a text."""
         for pid in (self.process.pid, *find_descendant_pids(self.process.pid)):
@@ -191,8 +197,9 @@ class DatabaseMembers:
         self._stack.__exit__(*details)
 
     def create(self) -> Self:
+        self.all[0].fill_with_small_data()
         for each in self.all:
-            each.launch(EmptyOrigin())
+            each.launch()
         self.settle()
         return self
 
@@ -206,6 +213,10 @@ class DatabaseMembers:
     def find_primary(self) -> Member | None:
         holders = (each for each in self.all if each.task_id == self.state.reply.holder_id)
         return next((each for each in holders if each.facts.get(contract.ROLE_FACT) == "primary"), None)
+
+    def wait_for_successor(self, old: Member) -> Member:
+        self.wait_for(lambda: self.find_primary() not in {None, old}, "another primary")
+        return self.find_primary()
 
     def settle(self) -> tuple[Member, ...]:
         """Wait until every running member is healthy and in the quorum. Returns them, with the primary first."""

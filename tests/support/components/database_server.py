@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import Self
 
@@ -29,13 +30,15 @@ APP_PASSWORD = "app-s3cret'\\ :@/"
 ARCHIVER_PASSWORD = "archiver-s3cret"
 PROGRAM = (sys.executable, "-P", "-m", "swarmbus.features.databases.programs")
 TIMEOUT_S = 90.0
-_USER = {"user": UNPRIVILEGED_UID, "group": UNPRIVILEGED_UID, "extra_groups": []} if os.geteuid() == 0 else {}
+_AS_USER = ("setpriv", f"--reuid={UNPRIVILEGED_UID}", f"--regid={UNPRIVILEGED_UID}", "--clear-groups")
+"""With its argument ``user``, Popen would copy the page tables of the whole test process for each command."""
+_IS_ROOT = os.geteuid() == 0
 
 
 def make_task_directory(path: Path) -> Path:
     """Create a directory that belongs to the user of the programs."""
     path.mkdir(parents=True)
-    if _USER:
+    if _IS_ROOT:
         os.chown(path, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
     return path
 
@@ -55,6 +58,7 @@ class DatabaseServer:
         self.data = self.volume / engine.value
         # The name is too long for the path of a Unix socket.
         self.work_dir = make_task_directory(directory / ("work" * 30))
+        self._ready_file = self.work_dir / contract.RUN_DIRECTORY / contract.READY_FILE
         self.secrets = make_task_directory(directory / "secrets")
         self.set_secret(contract.APP_PASSWORD_FILE, APP_PASSWORD)
         self.set_secret(contract.ARCHIVER_PASSWORD_FILE, ARCHIVER_PASSWORD)
@@ -101,7 +105,8 @@ class DatabaseServer:
             **(variables or {}),
         }
         streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
-        return subprocess.Popen(command, env=environment, cwd=self.work_dir, start_new_session=True, **_USER, **streams)
+        command = (*_AS_USER, *command) if _IS_ROOT else command
+        return subprocess.Popen(command, env=environment, cwd=self.work_dir, start_new_session=True, **streams)
 
     def run(
         self, *command: str | Path, stdin: bytes = b"", variables: dict[str, str] | None = None
@@ -146,13 +151,22 @@ class DatabaseServer:
 
         def is_started() -> bool:
             assert self.process.poll() is None, self.log
-            return self.is_healthy()
+            return self._ready_file.exists() and self.is_healthy()
 
         wait_until(is_started, lambda: f"a healthy server:\n{self.log}", TIMEOUT_S)
         return self
 
     def create(self) -> Self:
         return self.start(EmptyOrigin())
+
+    def fill_with_small_data(self) -> Self:
+        """Give the volume an empty database that is cheap to copy and to archive.
+
+        Its WAL segments have 1 MiB instead of 16, and it lacks ``template0``. All copies have the same system identifier.
+        """
+        result = self.run("tar", "-xC", self.volume, stdin=_pack_small_data(self.settings.major_version))
+        assert result.returncode == 0, result.stderr.decode()
+        return self
 
     def stop(self) -> None:
         self.process.terminate()
@@ -161,7 +175,7 @@ class DatabaseServer:
     def kill(self) -> None:
         self._shared_memory |= kill_process_tree(self.process)
         # A new task has a new working directory.
-        (self.work_dir / contract.RUN_DIRECTORY / contract.READY_FILE).unlink(missing_ok=True)
+        self._ready_file.unlink(missing_ok=True)
 
     def is_healthy(self) -> bool:
         return self.run("sh", "-c", contract.HEALTH_CHECKS[self.settings.engine].test[1]).returncode == 0
@@ -180,7 +194,8 @@ class DatabaseServer:
         """Run statements over TCP."""
         target = ("-h", "127.0.0.1", "-p", str(self.port), "-U", user, "-d", database)
         command = (self.runtime / "bin/psql", "-XAtqw", "-v", "ON_ERROR_STOP=1", *target)
-        return self.run(*command, stdin=sql.encode(), variables={"PGPASSWORD": password, "PGCLIENTENCODING": "UTF8"})
+        variables = {"PGPASSWORD": password, "PGCLIENTENCODING": "UTF8", "PGSSLMODE": "disable"}
+        return self.run(*command, stdin=sql.encode(), variables=variables)
 
     def query(self, sql: str, **login: str) -> str:
         result = self.connect(sql, **login)
@@ -192,6 +207,19 @@ class DatabaseServer:
         result = self.run("sh", "-c", f"cd {contract.RUN_DIRECTORY} && {psql} postgres", stdin=sql.encode())
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout.decode().strip()
+
+
+@cache
+def _pack_small_data(major: int) -> bytes:
+    with DatabaseServer(major=major) as server:
+        server.create().query_as_superuser("""
+            alter database template0 is_template false;
+            drop database template0;
+            select pg_drop_replication_slot(slot_name) from pg_replication_slots;
+        """)
+        server.stop()
+        assert server.run(server.runtime / "bin/pg_resetwal", "--wal-segsize=1", server.data).returncode == 0
+        return subprocess.check_output(("tar", "-cC", server.volume, server.data.name))
 
 
 def kill_process_tree(process: subprocess.Popen[bytes]) -> set[str]:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 
@@ -33,6 +34,7 @@ from swarmbus.kit.store.replica import StoreReplica
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
+from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import scaled
 
 CLUSTER = ClusterId("cluster")
@@ -265,15 +267,20 @@ def _has(status: store.RaftStatus, name: str) -> bool:
     return any(member.node_id == name for member in status.members) and status.leader is not None
 
 
+async def _play(managers: RaftManagers, scenario: Callable[[RaftManagers], Awaitable[None]]) -> None:
+    try:
+        async with asyncio.timeout(scaled(50)):
+            await scenario(managers)
+    finally:
+        await managers.close()
+
+
 def run_with_managers(directory: Path, scenario: Callable[[RaftManagers], Awaitable[None]], **settings: object) -> None:
     """Run a scenario, and then close everything that it started."""
+    asyncio.run(_play(RaftManagers(directory, **settings), scenario))
 
-    async def run() -> None:
-        managers = RaftManagers(directory, **settings)
-        try:
-            async with asyncio.timeout(scaled(50)):
-                await scenario(managers)
-        finally:
-            await managers.close()
 
-    asyncio.run(run())
+def simulate_managers(directory: Path, scenario: Callable[[RaftManagers], Awaitable[None]], **settings: object) -> None:
+    """Like ``run_with_managers``, in virtual time and without threads."""
+    with patch("pysyncobj.syncobj.monotonicTime", lambda: SystemClock().monotonic()):
+        run_in_virtual_time(_play(RaftManagers(directory, **settings), scenario))

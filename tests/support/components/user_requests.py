@@ -112,7 +112,7 @@ class _Leader:
     async def fresh(self, *_: object) -> None:
         """Return immediately."""
 
-    reached = wait_for_initial_sync = ensure_leader = fresh
+    reached = wait_for_access_change = wait_for_initial_sync = ensure_leader = fresh
 
     def planner_state(self) -> tuple[PendingState, None]:
         return PendingState(self._state), None

@@ -14,8 +14,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmbus.client.blocking import LoopThread
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.filters import list_nodes
 from swarmbus.dispatcher.core.control.networks import with_network_ids
+from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.task_list import count_tasks
 from swarmbus.kit.bus.api import Bus, Context, Limits, Listener
 from swarmbus.kit.bus.rpc import Table as Methods
@@ -411,7 +413,8 @@ class ControlServer:
         service_id = ServiceId(self.ids.new("service"))
         endpoint = Endpoint(spec=request.spec.endpoint, ports=request.spec.endpoint.ports)
         spec = with_network_ids(self.state, request.spec)
-        self.commit(create(Service(id=service_id, spec=spec, endpoint=endpoint)))
+        service = Service(id=service_id, spec=spec, endpoint=endpoint)
+        self._commit_service(request, service, create(service))
         self._requests[request.request_id] = service_id
         if self.runs_tasks:
             self.run(service_id)
@@ -452,8 +455,11 @@ class ControlServer:
     def _remove_service(self, context: Context, request: control.RemoveServiceRequest) -> Empty:
         service = self._service(request.service_id)
         tasks = tuple(build_remove_op(task) for task in self.state.tasks_of_service(service.id).values())
-        self.commit(*tasks, build_remove_op(service))
+        self._commit_service(request, service, *tasks, build_remove_op(service))
         return Empty()
+
+    def _commit_service(self, request: object, service: Service, *ops: Op) -> None:
+        self.commit(*track_released_ports(self.state, request, RequestResult(ops=ops, obj=service), AT).ops)
 
     def _statuses(self, context: Context, request: control.StatusesRequest) -> control.StatusesReply:
         statuses = []

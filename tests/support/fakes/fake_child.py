@@ -23,7 +23,6 @@ from swarmbus.kit.lifecycle.settings import ProcessSettings
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, ManagerPeer
-from tests.support.fakes.one_member_store import OneMemberStore
 
 
 class FakeSettings(ProcessSettings, frozen=True, kw_only=True):
@@ -53,6 +52,8 @@ class FakeApp:
             table.on_call(control.GET_CLUSTER, self._cluster)
             await self._runtime.bus.listen_local(self._settings.listen_control_api, table)
         if self._runtime.process == "raft":
+            from tests.support.fakes.one_member_store import OneMemberStore  # The other children start faster.
+
             store = OneMemberStore()
             store.follow_leader(ManagerPeer(node_id=NodeId("another"), addr="127.0.0.1:1"))
             await store.open(self._runtime.bus, self._settings.socket("raft"))

@@ -110,7 +110,7 @@ def scripted_engine(
 ) -> Iterator[ScriptedEngine]:
     """Run a scripted engine. ``info`` is its response to ``/info``."""
     engine = kind(directory / "docker.sock", info)
-    thread = threading.Thread(target=engine.serve_forever, name="scripted engine")
+    thread = threading.Thread(target=engine.serve_forever, args=(0.02,), name="scripted engine")
     thread.start()
     try:
         yield engine

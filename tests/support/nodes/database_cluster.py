@@ -24,7 +24,7 @@ from tests.support.running import run_async
 from tests.support.third_party import docker_engine
 from tests.support.waiting import scaled, wait_until
 
-MARKS = [pytest.mark.system, pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+MARKS = [pytest.mark.system, pytest.mark.netns, pytest.mark.timeout(600)]
 COMMAND_TIMEOUT_S = 180.0
 _AS_UNPRIVILEGED = ("setpriv", f"--reuid={UNPRIVILEGED_UID}", f"--regid={UNPRIVILEGED_UID}", "--clear-groups")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import io
 import os
 import re
@@ -10,9 +11,12 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterable
+from importlib.util import cache_from_source
 from pathlib import Path
 from types import TracebackType
 from typing import Self
+
+import pytest
 
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.operations.provision.add_node import build_archive
@@ -32,9 +36,10 @@ remote_install.install({})
 """
 PRINT_ARCHIVE = """
 import sys
-from swarmbus.operations.provision.add_node import build_archive
+from swarmbus.operations.provision import install_archive
 
-sys.stdout.buffer.write(build_archive())
+install_archive.COMPRESSION = 0
+sys.stdout.buffer.write(install_archive.build_archive())
 """
 VERSIONS = ROOT / "docs/reference/versions.md"
 RELEASED_COMMITS = re.findall(r"^\| [\d.]+ \| `([0-9a-f]+)` \|", VERSIONS.read_text(), re.MULTILINE)
@@ -81,6 +86,22 @@ def export_previous_release(
     if not archive.returncode:
         subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return archive.stderr.decode().strip() if archive.returncode else ""
+
+
+def prepare_previous_release(directory: Path) -> Path:
+    """Export the latest release, ready to be installed. Skips the test if the Git history lacks it."""
+    if error := export_previous_release(directory, PREVIOUS_COMMIT):
+        pytest.skip(f"UPGRADES ARE UNTESTED: needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
+    mark_as_older(directory / "swarmbus")  # Right after a release, the checkout has the same code.
+    for file in (directory / "services").rglob("*.py"):
+        current = ROOT / file.relative_to(directory)
+        bytecode = Path(cache_from_source(current))
+        if bytecode.exists() and current.exists() and current.read_bytes() == file.read_bytes():
+            shutil.copystat(current, file)  # Bytecode is valid for a file with the same size and time.
+            (file.parent / "__pycache__").mkdir(exist_ok=True)
+            shutil.copy(bytecode, cache_from_source(file))
+    compileall.compile_dir(directory / "services", quiet=1)  # Otherwise, every installation would compile it.
+    return directory
 
 
 def run_release(source: Path, *command: str, code: int = 0) -> str:

@@ -22,7 +22,6 @@ from tests.support.third_party.minio import CREDENTIALS, SECRETS
 from tests.support.waiting import scaled
 
 MARKS = [
-    pytest.mark.process,
     pytest.mark.timeout(600),
     pytest.mark.skipif(shutil.which("minio") is None, reason="minio is not installed"),
 ]

@@ -28,7 +28,7 @@ from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-MARKS = [pytest.mark.netns, pytest.mark.process, pytest.mark.timeout(600)]
+MARKS = [pytest.mark.netns, pytest.mark.timeout(600)]
 TASK = ROOT / "tests/support/programs/named_task.py"
 
 

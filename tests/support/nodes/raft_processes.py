@@ -36,6 +36,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.store.client import StoreClient
 from swarmbus.kit.store.replica import StoreReplica
+from tests.crashes import check_log
 from tests.support.fakes.pki import CLUSTER, Authority
 from tests.support.hosts.ports import free_remote_api
 from tests.support.paths import ROOT
@@ -171,6 +172,8 @@ class RaftProcesses:
                 sys.stderr.write(f"--- {node.name}\n{node.log_tail()}\n")
         for node in self.nodes.values():
             await node.kill()
+        for log in self.directory.glob("*/raft.log"):
+            check_log(log.read_text())
         for client in self._clients:
             await client.close()
         for bus in self._buses:

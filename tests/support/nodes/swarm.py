@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import os
 import re
 import shutil
@@ -33,7 +32,6 @@ import msgspec
 from swarmbus.agent.core.firewall_rules import build_firewall_script
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.taskd.processes import all_pids
-from swarmbus.cli import swarmctl
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.client import TIMEOUT_S
 from swarmbus.kit.bus.api import LocalAddress
@@ -48,7 +46,9 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.encrypted_key_file import is_encrypted
 from swarmbus.kit.runtime.host.system_commands import can_run_nft, find_command_path
 from swarmbus.overlay.shell.cleanup import remove_node_networking
+from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
+from tests.support.nodes.forked_swarmctl import SWARMCTL, run_forked
 from tests.support.nodes.timers import REAL_TIMERS, Timers, write_timers
 from tests.support.paths import PACKAGE_CACHE, ROOT
 from tests.support.waiting import scaled, wait_until
@@ -63,21 +63,6 @@ ELECTION_TICKS = 4
 UNSCALED_ELECTIONS = MappingProxyType({"SWARMBUS_ELECTION_TICK": str(ELECTION_TICKS)})
 """The environment for tests whose brief faults must cause elections."""
 CLOCK = SystemClock()
-IN_PROCESS_GROUPS = {
-    "alert",
-    "cluster",
-    "config",
-    "network",
-    "node",
-    "quota",
-    "secret",
-    "service",
-    "user",
-    "volume",
-    "why",
-}
-OWN_PROCESS_WORDS = {"add", "upgrade", "exec", "--follow"}
-"""These start other programs, use real streams, or run until they are stopped."""
 
 
 class ProcessFact(msgspec.Struct, frozen=True):
@@ -315,10 +300,13 @@ class SwarmNode:
     def _listen(self) -> None:
         assert self._process is not None
         assert self._process.stderr is not None
+        log = []  # Tests may clear ``lines``.
         for line in self._process.stderr:
+            log.append(line)
             with self._log_changed:
                 self.lines.append(line.rstrip("\n"))
                 self._log_changed.notify_all()
+        check_log("".join(log))
         with self._log_changed:
             self._log_changed.notify_all()
 
@@ -460,7 +448,6 @@ def _remove_network(certificates: Path) -> None:
 
 
 SUPERVISOR = (sys.executable, "-P", "-m", "swarmbus.cli.supervisor")
-SWARMCTL = (sys.executable, "-P", "-m", "swarmbus.cli.swarmctl")
 
 
 def clean_environment() -> dict[str, str]:
@@ -477,31 +464,12 @@ def run_supervisor(*arguments: str, timeout_s: float = 30.0) -> subprocess.Compl
 def run_swarmctl(*arguments: str, timeout_s: float = 30.0) -> subprocess.CompletedProcess[str]:
     """Run swarmctl to completion.
 
-    A command that only calls the API runs in this process, which saves its imports. The test's own timeout then applies.
+    A command of another thread gets a new interpreter. The test can then find it by its command line, and it dies
+    together with its node.
     """
-    if not _can_run_in_process(arguments):
+    if threading.current_thread() is not threading.main_thread() or sys.platform != "linux":
         return _run(*SWARMCTL, *arguments, timeout_s=timeout_s)
-    streams = [io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(3)]
-    original = sys.stdin, sys.stdout, sys.stderr
-    sys.stdin, sys.stdout, sys.stderr = streams
-    try:
-        code = swarmctl.main(arguments)
-    finally:
-        sys.stdin, sys.stdout, sys.stderr = original
-    return subprocess.CompletedProcess(arguments, code, *(each.buffer.getvalue().decode() for each in streams[1:]))
-
-
-def _can_run_in_process(arguments: tuple[str, ...]) -> bool:
-    """Return whether a command gets the same streams, environment, and directory here as in its own process."""
-    words = arguments[2:] if arguments[:1] in (("-s",), ("--socket",)) else arguments
-    return (
-        not IN_PROCESS_GROUPS.isdisjoint(words[:1])
-        and OWN_PROCESS_WORDS.isdisjoint(words)
-        and threading.current_thread() is threading.main_thread()
-        and asyncio._get_running_loop() is None
-        and Path.cwd() == ROOT
-        and not any(name.startswith("SWARMBUS_") for name in os.environ)
-    )
+    return run_forked(arguments, clean_environment(), scaled(timeout_s))
 
 
 def _run(*command: str, timeout_s: float) -> subprocess.CompletedProcess[str]:

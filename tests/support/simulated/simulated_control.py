@@ -107,6 +107,9 @@ class _Leader:
         """There are no gateways."""
         return ()
 
+    async def wait_for_access_change(self, changed: object, within_s: float) -> None:
+        """Return immediately, because there are no gateways."""
+
     def list_node_usage(self) -> tuple[NodeUsage, ...]:
         """Return no usage, because none is measured."""
         return ()
