@@ -203,13 +203,14 @@ class NodeEnrollment:
         """Fetch the current root certificates from the managers' join endpoints. Return empty bytes if none are new and
         valid.
 
-        A join endpoint isn't authenticated. Its roots are therefore trusted only if this node's certificate, which the
-        cluster issued, chains to them.
+        A join endpoint isn't authenticated. Its root is therefore trusted only if this node's certificate, which the
+        cluster issued, chains to it. A bundle is rejected, because an attacker could have added a root to it. A
+        rotation always ends with one root.
         """
         for peer in managers:
             try:
                 roots = (await self._query_join_endpoint(peer.addr)).roots
-                if roots != identity.roots:
+                if roots != identity.roots and roots.count(b"-----BEGIN") == 1:
                     return Identity(identity.key, identity.certificate, roots).roots
             except SwarmError as error:
                 self._log.info("root certificates from manager not accepted", addr=peer.addr, cause=str(error))
