@@ -18,6 +18,7 @@ from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.zmq import ZmqBus
+from swarmbus.kit.bus.zmq_admission import CurveAuthenticator
 from swarmbus.kit.bus.zmq_listener import ZmqListener
 from swarmbus.kit.errors import (
     DeadlineExceeded,
@@ -30,6 +31,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.wire import frames
 from tests.support.components.buses import COUNT, ECHO, HIDDEN, JOIN, NOTIFY, SECRET, SECRET_SLOW, SLOW, Handlers, Word
 from tests.support.fakes.pki import CLUSTER, Authority
 from tests.support.running import run_async
@@ -147,6 +149,9 @@ def test_expired_certificate_is_rejected() -> None:
     async def check() -> None:
         async with world() as on:
             await assert_rejected(on, on.authority.identity("late", days=-0.01), Unavailable, "expired")
+            on.server.set_identity(on.authority.identity("manager-1", MANAGER, key=on.manager.key, days=-0.01))
+            with pytest.raises(Unavailable, match="manager-1 has expired"):
+                await on.dial(on.authority.worker())
 
     run_async(check())
 
@@ -250,6 +255,16 @@ def test_peer_with_revoked_key_is_disconnected_and_cannot_reconnect() -> None:
             await eventually(lambda: on.listener.connection_count == 1)
 
     run_async(check())
+
+
+def test_key_that_is_revoked_after_handshake_is_rejected_at_hello() -> None:
+    peer = Authority().manager()
+    admission = CurveAuthenticator(lambda: peer, SystemClock(), grace_s=0)
+    user_id = admission.authenticate("", b"CURVE", [peer.public_key])
+    admission.revoke(peer.public_key)
+    assert not admission.authenticate("", b"CURVE", [peer.public_key])
+    with pytest.raises(Unauthenticated, match="revoked"):
+        admission.check_hello(frames.Hello(frames.VERSION, frames.VERSION, peer.certificate, ""), user_id, "127.0.0.1")
 
 
 def test_revoked_peer_is_disconnected_when_it_ignores_goaway() -> None:

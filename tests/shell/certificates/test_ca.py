@@ -43,7 +43,7 @@ from swarmbus.kit.messages.method import OPEN, Call, Owner
 from swarmbus.kit.messages.supervise import BootstrapOptions, Facts, NodeReport
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec, ExternalCa
 from swarmbus.kit.model.ids import ClusterId, NodeId
-from swarmbus.kit.model.objects import Cluster, ManagerPeer, Node, RevokedCertificate
+from swarmbus.kit.model.objects import Cluster, ManagerPeer, Node, RevokedCertificate, TokenLimits
 from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest, parse_token
 from swarmbus.kit.model.states import Availability, IssuanceState, Role
 from swarmbus.kit.runtime.clock import Clock, SystemClock
@@ -225,6 +225,7 @@ def test_repeated_bootstrap_keeps_same_root_ca(tmp_path: Path) -> None:
             first = await ca.connection.call(identity.BOOTSTRAP, request)
             second = await ca.connection.call(identity.BOOTSTRAP, request)
             assert first.roots == second.roots
+            assert (ca.certificates / "swarm-root-ca.key").stat().st_mode & 0o777 == 0o600
 
     run_async(scenario())
 
@@ -270,6 +271,8 @@ def test_repeated_join_with_same_key_creates_one_node(tmp_path: Path) -> None:
             assert len(ca.store.state.nodes) == 2
             with pytest.raises(AlreadyExists):
                 await ca.issue(tokens.manager, key)
+            with pytest.raises(InvalidArgument, match="valid join token"):
+                await ca.issue("", key)
 
     run_async(scenario())
 
@@ -282,19 +285,6 @@ def test_invalid_join_token_is_rejected(tmp_path: Path) -> None:
                 with pytest.raises(InvalidArgument, match="valid join token"):
                     await ca.issue(token, generate_key())
             assert len(ca.store.state.nodes) == 1
-
-    run_async(scenario())
-
-
-def test_removed_node_key_cannot_get_certificate(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running_ca(tmp_path) as ca:
-            cluster = await ca.bootstrap()
-            key = generate_key()
-            revoked = RevokedCertificate(node_id=NodeId("x" * 25), public_key=key.public, expires_at=1e12)
-            ca.change(msgspec.structs.replace(cluster, revoked=(revoked,)))
-            with pytest.raises(PermissionDenied, match="removed"):
-                await ca.issue(cluster.root_ca.join_tokens.worker, key)
 
     run_async(scenario())
 
@@ -319,16 +309,6 @@ def test_renewed_certificate_has_current_role_of_node(tmp_path: Path) -> None:
             renewed = await ca.renew(node_id, key)
             assert Identity(key, renewed.certificate, renewed.roots).role == "swarm-manager"
             assert ca.store.state.nodes[node_id].certificate.role is Role.MANAGER
-
-    run_async(scenario())
-
-
-def test_removed_node_cannot_renew_its_certificate(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running_ca(tmp_path) as ca:
-            await ca.bootstrap()
-            with pytest.raises(NotFound):
-                await ca.renew("g" * 25, generate_key())
 
     run_async(scenario())
 
@@ -365,6 +345,7 @@ def test_node_gets_tls_certificate_until_removed(tmp_path: Path) -> None:
             assert certificate.public_key() == private.public_key()
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             assert names.get_values_for_type(x509.DNSName) == [joined.node_id]
+            assert "OU=swarm-worker" in certificate.subject.rfc4514_string()
             assert issued.not_after - SystemClock().wall() <= 24 * 3600
 
             with pytest.raises(InvalidArgument, match="P-256"):
@@ -458,5 +439,94 @@ def test_fuzzed_node_messages_neither_crash_ca_nor_fill_store(tmp_path: Path) ->
                     except SwarmError:
                         continue
                     assert max(len(encode_object(node)) for node in ca.store.state.nodes.values()) < RECORD_BYTES_MAX
+
+    run_async(scenario())
+
+
+def test_revoked_key_and_removed_node_get_no_certificate(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running_ca(tmp_path) as ca:
+            token, key = (await ca.bootstrap()).root_ca.join_tokens.worker, generate_key()
+            node_id = (await ca.issue(token, key)).node_id
+            revoked = RevokedCertificate(node_id=node_id, public_key=key.public, expires_at=1e12)
+            ca.change(msgspec.structs.replace(ca.cluster, revoked=(revoked,)))
+            meta = Meta(caller=Caller(node_id=node_id, role="swarm-worker", public_key=key.public))
+            for method, request in (
+                (identity.ISSUE, identity.IssueRequest(token=token)),
+                (identity.RENEW, identity.RenewRequest()),
+                (identity.RETURN, identity.ReturnRequest()),
+                (identity.ISSUE_TLS, identity.IssueTlsRequest(public_key=b"")),
+            ):
+                with pytest.raises(PermissionDenied, match="removed"):
+                    await ca.connection.call(method, request, meta=meta)
+            with pytest.raises(NotFound):
+                await ca.renew("g" * 25, generate_key())
+
+    run_async(scenario())
+
+
+def test_expired_node_renews_with_its_key_until_grace_period_ends(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        clock, key = OffsetClock(), generate_key()
+        async with running_ca(tmp_path, clock=clock) as ca:
+
+            async def renew(key: NodeKey) -> identity.Issued:
+                meta = Meta(caller=Caller(public_key=key.public))
+                return await ca.connection.call(identity.RETURN, identity.ReturnRequest(), meta=meta)
+
+            joined = await ca.issue((await ca.bootstrap()).root_ca.join_tokens.worker, key)
+            clock.ahead_s = 100 * 86_400
+            renewed = Identity(key, (await renew(key)).certificate, joined.roots)
+            assert (renewed.node_id, renewed.role) == (joined.node_id, "swarm-worker")
+            with pytest.raises(NotFound):
+                await renew(generate_key())
+            clock.ahead_s += (90 + 367) * 86_400
+            with pytest.raises(PermissionDenied, match="expired more than"):
+                await renew(key)
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("last", ["worker", "raft member"])
+def test_root_rotation_waits_for_every_node_and_then_replaces_limited_join_tokens(tmp_path: Path, last: str) -> None:
+    async def scenario() -> None:
+        async with running_ca(tmp_path) as ca:
+
+            async def install(node_id: str, key: NodeKey) -> bytes:
+                renewed = Identity(key, (await ca.renew(node_id, key)).certificate, old.ca_cert)
+                assert renewed.not_after <= SystemClock().wall() + 7200
+                request, meta = identity.InstalledRequest(issuer=renewed.issuer), Meta(caller=Caller(node_id=node_id))
+                await ca.connection.call(identity.INSTALLED, request, meta=meta)
+                return renewed.certificate
+
+            old, key = (await ca.bootstrap()).root_ca, generate_key()
+            worker = (await ca.issue(old.join_tokens.worker, key)).node_id
+            ca.store.set_certificate(ca.store.state.nodes[FIRST].certificate.certificate)
+            tokens = msgspec.structs.replace(old.join_tokens, manager_limits=TokenLimits(uses_left=1))
+            spec = ClusterSpec(ca=CaConfig(force_rotate=1, node_cert_expiry_s=7200))
+            root = msgspec.structs.replace(old, join_tokens=tokens)
+            ca.change(msgspec.structs.replace(ca.cluster, spec=spec, root_ca=root, unlock_key=b"key"))
+            await eventually(lambda: ca.store.state.nodes[worker].certificate.state is IssuanceState.ROTATE)
+
+            certificate = await install(FIRST, ca.key)
+            if last == "worker":
+                ca.store.set_certificate(certificate)
+            else:
+                await install(worker, key)
+            for _ in range(2):  # A renewal that the node hasn't confirmed doesn't count.
+                await ca.renew(worker, key)
+            assert ca.cluster.root_ca.ca_cert == old.ca_cert
+            ca.store.set_certificate(certificate)
+            certificate = await install(worker, key)
+            await eventually(lambda: ca.cluster.root_ca.rotation is None)
+
+            new = ca.cluster.root_ca
+            assert Identity(key, certificate, new.ca_cert).node_id == worker
+            assert (new.ca_key != old.ca_key, ca.cluster.unlock_key) == (True, b"key")
+            every = (tokens.worker, tokens.manager, new.join_tokens.worker, new.join_tokens.manager)
+            assert len({parse_token(token).secret for token in every}) == 4
+            await ca.issue(new.join_tokens.manager, generate_key())
+            with pytest.raises(InvalidArgument, match="usage limit"):
+                await ca.issue(new.join_tokens.manager, generate_key())
 
     run_async(scenario())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.identity import CERTIFICATE_FILE, Identity, save_root_certificates
 from swarmbus.kit.bus.join_endpoint import open_join_endpoint
+from swarmbus.kit.bus.node_key import is_key_file_encrypted
 from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import SwarmError, Unauthenticated, Unavailable
@@ -101,13 +103,15 @@ def test_managers_are_tried_in_order_and_certificate_report_fails_only_if_all_re
     assert contacted == expected_calls
 
 
-def test_join_skips_unresponsive_addresses_and_managers(tmp_path: Path) -> None:
+def test_join_skips_unresponsive_managers_and_trusts_only_verified_roots(tmp_path: Path) -> None:
     async def scenario() -> None:
         network, authority = MemoryNetwork(), Authority()
         joiner = MemoryBus(network, Caller(), host="joiner")
+        tokens: list[str] = []
         manager = MemoryBus(network, Caller(node_id="second", role=MANAGER, cluster_id=CLUSTER), host="second")
 
         async def issue(context: Context, request: messages.IssueRequest) -> messages.Issued:
+            tokens.append(request.token)
             certificate = authority.issue("new", public_key=context.caller.public_key)
             node_id, cluster_id = NodeId("new"), ClusterId(CLUSTER)
             return messages.Issued(
@@ -118,16 +122,31 @@ def test_join_skips_unresponsive_addresses_and_managers(tmp_path: Path) -> None:
         table.on_call(messages.ISSUE, issue)
         await manager.listen_remote(*parse_address(PEERS[1].addr), table)
         join_reply = messages.JoinInfo(roots=authority.pem, managers=PEERS[:2])
-        await open_join_endpoint(manager, derive_node_ports(PEERS[1].addr).join, join_reply)
+        endpoint = await open_join_endpoint(manager, derive_node_ports(PEERS[1].addr).join, join_reply)
         enrollment = NodeEnrollment(tmp_path, joiner, ids=SystemIds(), rng=random.Random(1), unlock_keys=tuple)
-        identity, managers = await enrollment.join(
+        join = partial(
+            enrollment.join,
             token=build_join_token(compute_root_ca_digest(authority.pem), bytes(16)),
             addresses=(PEERS[2].addr, PEERS[1].addr),
             availability=Availability.ACTIVE,
             remote_addr="joiner:4242",
         )
+        forged = (Authority().pem, authority.pem + Authority().pem)
+        for roots in forged:
+            endpoint.show(messages.JoinInfo(roots=roots, managers=PEERS[:2]))
+            with pytest.raises(Unauthenticated, match="does not match the join token"):
+                await join()
+        assert (tokens, list(tmp_path.iterdir())) == ([], [])
+        endpoint.show(join_reply)
+        identity, managers = await join()
         assert (identity.node_id, managers) == ("new", PEERS[:2])
         assert enrollment.load_stored_identity().certificate == identity.certificate
+
+        successor = Authority("successor", issuer=authority)
+        rotated, new_root = successor.identity(), successor.pem
+        for roots in (*forged, new_root):
+            endpoint.show(messages.JoinInfo(roots=roots, managers=()))
+            assert await enrollment.fetch_verified_roots(rotated, PEERS) == (b"" if roots in forged else new_root)
         for bus in (joiner, manager):
             await bus.close()
 
@@ -160,18 +179,20 @@ def test_renewal_is_retried_and_node_continues_when_disk_is_full(tmp_path: Path)
         facts.set_identity(mine)
         facts.set_managers(PEERS[:1])
         rng = random.Random(1)
-        enrollment = NodeEnrollment(tmp_path, node, ids=SystemIds(), rng=rng, unlock_keys=tuple)
+        enrollment = NodeEnrollment(tmp_path, node, ids=SystemIds(), rng=rng, unlock_keys=lambda: (bytes(32),))
         keeper = CertificateRenewer(facts, enrollment, clock=SystemClock(), rng=rng, adopt=adopted.append)
         keeper.set_identity(mine)
         (blocker := tmp_path / f".tmp-.{CERTIFICATE_FILE}").mkdir()
         async with TaskOwner("test") as tasks:
             running = tasks.spawn("keeper", keeper.run())
-            keeper.apply(NodeReport(role=Role.MANAGER))
+            keeper.apply(NodeReport(role=Role.MANAGER, root_bundle=Authority().pem))
             await eventually(lambda: running.done() or len(requests) > 1)
             assert not adopted
             blocker.rmdir()
             await eventually(lambda: running.done() or adopted)
         assert enrollment.load_stored_identity().role == adopted[0].role == MANAGER
+        assert adopted[0].roots == authority.pem
+        assert is_key_file_encrypted(enrollment.key_file), "a renewal must not undo autolock"
         for bus in (node, manager):
             await bus.close()
 

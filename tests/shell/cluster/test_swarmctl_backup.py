@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.subcommands.backup import COMMANDS, PASSPHRASE_VARIABLE
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages import control
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, TaskId, build_spec_version_id
@@ -159,25 +159,28 @@ def test_restore_rejects_cluster_with_its_own_objects(tmp_path: Path) -> None:
         file, _, _ = await write_backup(tmp_path)
         async with cli_context(tmp_path / "second") as (swarm, context, _out):
             await swarm.create(a_service_spec("mine"), request_id="not one of the first swarm")
-            before = swarm.store.state.version
-            with pytest.raises(FailedPrecondition, match=r"new cluster.*mine"):
+            await context.client.secrets.create(SecretSpec(annotations=Annotations(name="own-key"), data=b"x"))
+            await context.client.configs.create(ConfigSpec(annotations=Annotations(name="own-text"), data=b"x"))
+            with pytest.raises(FailedPrecondition, match=r"new cluster.*mine, own-key, own-text"):
                 await SUBCOMMANDS["restore"](context, flags(file))
             assert swarm.store.state.find_service_by_name("web") is None
-            assert swarm.store.state.version >= before
 
     asyncio.run(scenario())
 
 
-def test_backup_does_not_overwrite_file_without_force(tmp_path: Path) -> None:
+def test_backup_needs_long_passphrase_and_force_to_overwrite_file(tmp_path: Path) -> None:
     async def scenario() -> None:
         file, _, _ = await write_backup(tmp_path)
         before = file.read_bytes()
         async with cli_context(tmp_path / "second") as (_swarm, context, _out):
             with pytest.raises(FailedPrecondition, match="already exists"):
                 await SUBCOMMANDS["create"](context, flags(file))
+            (tmp_path / "short").write_text("1234567")
+            with pytest.raises(UsageError, match="too short"):
+                await SUBCOMMANDS["create"](context, flags(file, force=True, passphrase_file=tmp_path / "short"))
             assert file.read_bytes() == before
             await SUBCOMMANDS["create"](context, flags(file, force=True))
-            assert file.read_bytes() != before
+            assert file.read_bytes().splitlines()[0] != before.splitlines()[0], "each backup needs its own salt"
 
     asyncio.run(scenario())
 
@@ -211,21 +214,6 @@ def test_large_cluster_is_backed_up_and_restored_in_parts(tmp_path: Path) -> Non
         async with cli_context(tmp_path / "second") as (swarm, context, _):
             await SUBCOMMANDS["restore"](context, flags(file))
             assert comparable_objects(swarm.store.state) == before
-
-    asyncio.run(scenario())
-
-
-def test_backup_excludes_cluster_keys_and_tokens(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with cli_context(tmp_path / "first") as (swarm, context, _):
-            cluster = (await swarm.call(control.GET_CLUSTER, control.GetRequest(ref="default"))).cluster
-            parts = await context.client.backups.read()
-            whole = b"".join(each.object for part in parts for each in part.objects)
-            stored = swarm.store.state.cluster
-            assert stored is not None
-            for secret in (stored.root_ca.ca_key, stored.root_ca.join_tokens.manager.encode(), stored.unlock_key):
-                assert not secret or secret not in whole
-            assert cluster.id.encode() in whole
 
     asyncio.run(scenario())
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmbus.kit.bus.api import Caller, RemoteAddress
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.bus.ports import derive_node_ports
-from swarmbus.kit.errors import PermissionDenied
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import consensus, control, session
 from swarmbus.kit.messages.method import MANAGER
 from swarmbus.kit.model.ids import NodeId
@@ -56,14 +56,16 @@ def test_demotion_revokes_manager_permissions_on_open_connections(tmp_path: Path
     run_async(scenario())
 
 
-def test_raft_rejects_certificates_issued_before_demotion(tmp_path: Path) -> None:
+def test_raft_ignores_former_managers_and_sends_snapshots_only_to_members(tmp_path: Path) -> None:
     authority = Authority()
     certificate = authority.identity("x", role=MANAGER).certificate
     issued_at = Identity.not_before_of(certificate)
 
     async def scenario(members: RaftManagers) -> None:
-        await members.grow("a")
+        await members.grow("a", "removed")
         leader = await members.leader()
+        await leader.app.roster.remove_member(NodeId("removed"))
+        await members.all["removed"].kill()
         store = leader.client()
         x = Node(id=NodeId("x"), role=Role.MANAGER, certificate=NodeCertificate(certificate=certificate))
         await store.propose([create(Node(id=NodeId("a"), role=Role.MANAGER)), create(x)])
@@ -72,18 +74,19 @@ def test_raft_rejects_certificates_issued_before_demotion(tmp_path: Path) -> Non
         await members.until(leader, lambda status: status.managers == ("a",))
         assert leader.app is not None
         peers = leader.app.member.peers
-        for certified_at, is_accepted in ((issued_at, False), (issued_at + 1, True)):
-            caller = Caller(node_id="x", role=MANAGER, cluster_id=HOMES_CLUSTER, certified_at=certified_at)
+        for name, later_s, is_accepted in (("x", 0, False), ("x", 1, True), ("removed", 1, False)):
+            certified_at, before = issued_at + later_s, peers.last_contact_at(NodeId(name))
+            caller = Caller(node_id=name, role=MANAGER, cluster_id=HOMES_CLUSTER, certified_at=certified_at)
             bus = MemoryBus(members.network, caller, host="x")
             raft_address = derive_node_ports(leader.peer.addr).raft
             raft = await bus.dial(RemoteAddress(host=raft_address.host, port=raft_address.port, certificate=b"a"))
             hello = messages.encode(messages.PreVoteRequest(round=1, term=99, last_index=99, last_term=99))
             raft.cast(consensus.RAFT, consensus.RaftMessage(message=hello))
-            if is_accepted:
-                await eventually(lambda: peers.last_contact_at(NodeId("x")) > 0)
-            else:
-                await store.propose([], raise_conflict=False)
-                assert peers.last_contact_at(NodeId("x")) < 0
+            with pytest.raises(FailedPrecondition, match="only Raft members"):
+                async with raft.open(consensus.SNAPSHOT, consensus.SnapshotRequest()) as chunks:
+                    await anext(chunks)
+            await store.propose([], raise_conflict=False)
+            assert (peers.last_contact_at(NodeId(name)) > before) == is_accepted
             await bus.close()
 
     run_with_managers(tmp_path, scenario)

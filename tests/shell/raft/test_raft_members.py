@@ -20,10 +20,12 @@ from swarmbus.kit.messages.method import MANAGER, Call
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES, decrypt_keys, is_encrypted
+from swarmbus.kit.runtime.files import FileLock
 from swarmbus.kit.state.transaction import Op, create
 from tests.support.components.raft_managers import CLUSTER, RaftManager, RaftManagers, simulate_managers
 from tests.support.fakes.memory_bus import MemoryBus
-from tests.support.waiting import scaled
+from tests.support.waiting import eventually, scaled
 
 RequestT = TypeVar("RequestT", bound=Value)
 ReplyT = TypeVar("ReplyT", bound=Value)
@@ -56,6 +58,8 @@ def test_single_member_leads_and_accepts_writes(tmp_path: Path) -> None:
         client = leader.client()
         assert (await client.propose([node("x")])).version == 1
         assert await client.read_barrier() == 1
+        with pytest.raises(FailedPrecondition, match="already running"):
+            FileLock(leader.directory / "raft" / "lock", "raft").acquire()
 
     simulate_managers(tmp_path, scenario)
 
@@ -122,6 +126,34 @@ def test_autolock_can_be_enabled_during_concurrent_writes(tmp_path: Path) -> Non
         await client.propose([create(Cluster(id=ClusterId("c"), unlock_key=bytes(32)))])
         async with asyncio.timeout(scaled(10)):
             await asyncio.gather(*writing)
+
+    simulate_managers(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_autolock_retires_exposed_data_key_only_after_no_file_needs_it(tmp_path: Path, is_interrupted: bool) -> None:
+    directory, key, reports = tmp_path / "a" / "raft", b"u" * KEY_BYTES, []
+    read_keys = (directory / "data.key").read_bytes
+
+    async def report_lock(unlock_key: bytes, *, is_done: bool) -> None:
+        reports.append((unlock_key, is_done, is_encrypted(read_keys())))
+
+    async def scenario(raft_cluster: RaftManagers) -> None:
+        await raft_cluster.grow("a")
+        manager, exposed = await raft_cluster.leader(), read_keys()
+        manager.node.report_lock, manager.unlock_keys = report_lock, (key,)
+        await manager.client().propose([create(Cluster(id=ClusterId("c"), unlock_key=key))])
+        await manager.snapshot_taken()
+        assert reports == [(key, False, False), (key, True, True)], "the supervisor must get the key before its use"
+        if is_interrupted:
+            await manager.kill()
+            await manager.start()
+        await (await raft_cluster.leader()).client().propose([node("x")])
+        await eventually(lambda: exposed not in decrypt_keys(read_keys(), key))
+        await manager.kill()
+        await manager.start()
+        assert await (await raft_cluster.leader()).client().read_barrier() == 2
+        assert {path.stat().st_mode & 0o077 for path in directory.rglob("*")} == {0}
 
     simulate_managers(tmp_path, scenario)
 

@@ -47,7 +47,7 @@ def command(name: str) -> list[str]:
     return build_child_command(name) if name == "ca" else [sys.executable, FAKE, name]
 
 
-def new_node(state_dir: Path, *, clock: Clock | None = None, **more: str | tuple[str, ...]) -> Node:
+def new_node(state_dir: Path, *, clock: Clock | None = None, **more: object) -> Node:
     settings = NodeSettings(state_dir=state_dir, listen_remote_api=free_remote_api(), log_level="debug", **more)  # type: ignore[arg-type]
     return Node(settings, clock=clock or SystemClock(), ids=SystemIds(), rng=random.Random(1), command=command)
 
@@ -94,9 +94,12 @@ MODES = {
 
 def test_new_node_gets_identity_and_private_files_and_stops_cleanly(tmp_path: Path) -> None:
     state = tmp_path / "s"
+    state.mkdir()
+    (state / "left-cluster").touch()
 
     async def scenario() -> None:
         async with running(state) as node:
+            assert not (state / "left-cluster").exists(), "the marker would let a new node replace a missing one"
             assert {name: (state / name).stat().st_mode & 0o777 for name in MODES} == MODES
             status = node.status()
             assert status.state == "ready"
@@ -339,5 +342,18 @@ def test_second_node_on_same_state_directory_is_rejected_and_leaves_first_intact
         await start_other()
         assert node.stage is NodeStage.READY
         await node.stop()
+
+    run_async(scenario())
+
+
+def test_force_new_cluster_does_not_create_empty_cluster(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        node = new_node(tmp_path, force_new_cluster=True)
+        node.start()
+        try:
+            with pytest.raises(FailedPrecondition, match="requires an existing cluster"):
+                await node.ready()
+        finally:
+            await node.stop()
 
     run_async(scenario())

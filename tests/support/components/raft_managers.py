@@ -87,6 +87,7 @@ class RaftManager:
     """The port to advertise instead of ``port``."""
     settings: dict[str, object] = field(default_factory=dict)
     disk: DurableFileSystem = REAL_DISK
+    unlock_keys: tuple[bytes, ...] = ()
     app: RaftApp | None = None
     node: FakeNode | None = None
     bus: MemoryBus | None = None
@@ -115,6 +116,7 @@ class RaftManager:
             identity_serial=1,
             remote_addr=f"{self.name}:{self.advertised_port or self.port}",
             managers=(self.peer, *self.known),
+            unlock_keys=self.unlock_keys,
         )
         self.node = FakeNode(facts)
         runtime = AppDependencies(

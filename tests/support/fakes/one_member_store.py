@@ -34,6 +34,7 @@ class OneMemberStore:
         """The number of upcoming transactions to reject because the queue is full."""
         self._leader: ManagerPeer | None = None
         self.managers: tuple[NodeId, ...] = ()
+        self._certificate = b""
         self._first = self.state.version
         self._log: list[tuple[tuple[StoredObjectChange, ...], Origin]] = []
         self._records: list[AuditRecord] = []
@@ -67,6 +68,11 @@ class OneMemberStore:
         self.managers = tuple(NodeId(each) for each in managers)
         self._changes.notify_all()
 
+    def set_certificate(self, certificate: bytes) -> None:
+        """Set the certificate in the Raft membership."""
+        self._certificate = certificate
+        self._changes.notify_all()
+
     @property
     def status(self) -> store.RaftStatus:
         """The current Raft status."""
@@ -80,7 +86,15 @@ class OneMemberStore:
             version=self.state.version,
             leader=self.node_id if self._leader is None else self._leader.node_id or None,
             leader_peer=self._leader,
-            members=(store.Member(node_id=self.node_id, raft_addr="", leader=leads, remote_addr="10.0.0.1:4242"),),
+            members=(
+                store.Member(
+                    node_id=self.node_id,
+                    raft_addr="",
+                    leader=leads,
+                    remote_addr="10.0.0.1:4242",
+                    certificate=self._certificate,
+                ),
+            ),
             ready=leads,
             managers=self.managers,
         )
@@ -123,10 +137,11 @@ class OneMemberStore:
         last_sent = None
         while True:
             status = self.status
-            if last_sent is None or (status.state, status.leader, status.managers) != (
+            if last_sent is None or (status.state, status.leader, status.managers, status.members) != (
                 last_sent.state,
                 last_sent.leader,
                 last_sent.managers,
+                last_sent.members,
             ):
                 last_sent = status
                 yield status

@@ -23,13 +23,22 @@ class Authority:
     """A root CA, or an intermediate of another CA."""
 
     def __init__(
-        self, name: str = "swarm-ca", *, issuer: Authority | None = None, ca: bool = True, days: float = 7300
+        self,
+        name: str = "swarm-ca",
+        *,
+        issuer: Authority | None = None,
+        ca: bool = True,
+        days: float = 7300,
+        path_length: int | None = None,
+        extension: x509.ExtensionType | None = None,
     ) -> None:
         self.key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         self.issuer = issuer
         builder = _builder(self.name, (issuer or self).name, self.key.public_key(), days=days)
-        builder = builder.add_extension(x509.BasicConstraints(ca=ca, path_length=None), critical=True)
+        builder = builder.add_extension(x509.BasicConstraints(ca=ca, path_length=path_length), critical=True)
+        if extension is not None:
+            builder = builder.add_extension(extension, critical=True)
         self.certificate = builder.sign((issuer or self).key, hashes.SHA256())
 
     @cached_property

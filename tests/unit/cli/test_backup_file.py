@@ -6,15 +6,18 @@ import json
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
-from swarmbus.kit.model.ids import ClusterId, SecretId, ServiceId
+from swarmbus.kit.model.ids import ClusterId, ConfigId, NetworkId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Object, Secret, Service
 from swarmbus.kit.model.specs import (
     Annotations,
+    ConfigReference,
     ContainerSpec,
     FileTarget,
+    NetworkAttachmentConfig,
     SecretReference,
     SecretSpec,
     ServiceSpec,
@@ -127,8 +130,13 @@ def test_backup_summary_counts_objects_by_type() -> None:
 
 
 def test_backup_missing_service_dependency_is_rejected() -> None:
-    with pytest.raises(FailedPrecondition, match="secret key of service web"):
-        assemble_backup_content(parts(a_service()))
+    service = a_service()
+    container = replace(
+        service.spec.task.container, configs=(ConfigReference(config_id=ConfigId("c"), config_name="c"),)
+    )
+    task = replace(service.spec.task, container=container, networks=(NetworkAttachmentConfig(target=NetworkId("n")),))
+    with pytest.raises(FailedPrecondition, match=r"config c of .* network n of .* secret key of service web"):
+        assemble_backup_content(parts(replace(service, spec=replace(service.spec, task=task))))
 
 
 def test_backup_with_missing_objects_is_rejected() -> None:

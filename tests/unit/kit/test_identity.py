@@ -7,6 +7,7 @@ import stat
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
@@ -97,10 +98,16 @@ def test_chain_is_rejected_when_intermediate_expires(authority: Authority, me: I
     assert "expired" in str(verification_error(me, certificate, key.public, NOW + 6 * DAY_S))
 
 
-def test_certificate_issued_by_non_ca_is_rejected(authority: Authority, me: Identity) -> None:
-    non_ca_issuer = Authority("usurper", issuer=authority, ca=False)
-    key = generate_key()
-    assert "root" in str(verification_error(me, non_ca_issuer.issue("w1", public_key=key.public), key.public))
+def test_certificate_is_rejected_when_its_issuer_may_not_sign_it(authority: Authority, me: Identity) -> None:
+    key, last = generate_key(), Authority("last", issuer=authority, path_length=0)
+    assert me.check(last.issue(public_key=key.public), key.public, now=NOW).node_id
+    for issuer in (
+        Authority("not a CA", issuer=authority, ca=False),
+        Authority("too deep", issuer=last),
+        Authority("signs only data", issuer=authority, extension=x509.KeyUsage(True, *[False] * 8)),
+        Authority("restricted", issuer=authority, extension=x509.NameConstraints([x509.DNSName("a.test")], None)),
+    ):
+        assert "root" in str(verification_error(me, issuer.issue(public_key=key.public) + last.pem, key.public))
 
 
 def test_ca_with_same_name_and_different_key_is_untrusted(me: Identity) -> None:

@@ -93,6 +93,7 @@ def test_store_is_readable_after_crash_during_key_rotation(tmp_path: Path, crash
     for index in range(1, 6):
         log.append(entry(index))
     log.sync()
+    snapshots.write(Head(3, 1, 0, MembershipConfiguration()), recovered.machine.state.take_snapshot())
     exposed_key = keys.newest_key
     last = 5
 
@@ -100,6 +101,7 @@ def test_store_is_readable_after_crash_during_key_rotation(tmp_path: Path, crash
     if crash_after != "the file":
         log.set_encryption_key(keys.newest_key)
         snapshots.set_encryption_key(keys.newest_key)
+        assert snapshots.uses_older_keys
     if crash_after in {"one entry", "the snapshot"}:
         log.append(entry(6))
         log.sync()

@@ -10,10 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.kit.errors import DataLoss
+from swarmbus.kit.state.state import StoreState
 from swarmbus.raft.core.entries import NO_OP, Entry
+from swarmbus.raft.core.members import MembershipConfiguration
+from swarmbus.raft.core.snapshot import Head, encode_parts
 from swarmbus.raft.member.log import Log
 from swarmbus.raft.shell.keys import DataKeyFile
-from swarmbus.raft.shell.recovery import recover_raft_state
+from swarmbus.raft.shell.recovery import Recovered, recover_raft_state
 from tests.sim.disk import ProcessDied, SimDisk
 
 KEY = bytes(32)
@@ -120,3 +124,37 @@ def test_data_key_created_by_killed_process_is_durable(operations: int, tmp_path
     log.sync()
     disk.lose_power()
     assert start().entries.last_index == 1
+
+
+def test_snapshots_are_durable_and_never_replaced_by_incomplete_state(tmp_path: Path) -> None:
+    disk, frozen = TornDisk(), StoreState().take_snapshot()
+
+    def restart() -> Recovered:
+        disk.lose_power()
+        mount = disk.mount()
+        return recover_raft_state(tmp_path, DataKeyFile(tmp_path / "data.key", os.urandom, mount), os.urandom, mount)
+
+    def receive(index: int, parts: slice) -> None:
+        incoming = recovered.snapshots.start_receiving(index)
+        for part in list(encode_parts(Head(index, 2, 0, MembershipConfiguration()), frozen))[parts]:
+            incoming.write(part)
+        recovered.snapshots.install(incoming, index)
+
+    recovered = restart()
+    recovered.log.append(Entry(NO_OP, 1, 0))
+    recovered.log.sync()
+    contents = set()
+    for _ in range(2):
+        recovered.snapshots.write(Head(1, 0, 0, MembershipConfiguration()), frozen)
+        contents |= {path.read_bytes() for path in tmp_path.glob("snapshots/*")}
+    assert len(contents) == 2, "each file needs its own salt, or it would reuse nonces"
+    recovered = restart()
+    assert recovered.machine.applied_index == 1
+    receive(9, slice(None))
+    with pytest.raises(DataLoss, match="is truncated"):
+        receive(12, slice(-1))
+    recovered = restart()
+    assert (recovered.machine.applied_index, recovered.log.entries.term_at(9)) == (9, 2)
+    next(tmp_path.glob("snapshots/*.snapshot")).unlink()
+    with pytest.raises(DataLoss, match="no snapshot covers"):
+        restart()

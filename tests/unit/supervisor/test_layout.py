@@ -16,6 +16,7 @@ from swarmbus.cli.supervisor import run
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.log import LogEvent, set_log_sink
 from swarmbus.supervisor import settings_reader  # noqa: F401 - imported early, because the user `nobody` may be unable to read the libraries
 from swarmbus.supervisor.shell.layout import Layout
@@ -161,14 +162,6 @@ def test_node_is_rejected_in_one_line_when_system_is_not_linux(
     assert not (traversable_dir / "n1").exists()
 
 
-def test_leaving_keeps_data_of_cluster_volume_that_is_still_published(tmp_path: Path) -> None:
-    data = tmp_path / "worker" / "cluster-volumes" / "v1" / "published" / "table"
-    data.parent.mkdir(parents=True)
-    data.touch()
-    Layout(tmp_path).remove_node_state()
-    assert data.exists()
-
-
 @pytest.mark.parametrize(
     ("marker", "lineage", "is_kept"),
     [
@@ -192,3 +185,38 @@ def test_demotion_keeps_only_store_that_cluster_may_lack(
     assert not any((tmp_path / "raft").iterdir())
     assert not (tmp_path / ".half-raft.old").exists()
     assert (tmp_path / "raft.old.1" / marker).exists() == is_kept
+
+
+@pytest.mark.parametrize("name", ["certificates", "raft", "worker", "run", "secret-drivers", "dns-drivers"])
+def test_existing_node_rejects_world_writable_subdirectory(traversable_dir: Path, name: str) -> None:
+    state = traversable_dir / "n1"
+    claim(state)
+    (state / "certificates" / "swarm-node.crt").touch()
+    (state / name).mkdir(exist_ok=True)
+    (state / name).chmod(0o777)
+    state.chmod(0o755)
+    with pytest.raises(FailedPrecondition, match=f"other users can write to {state / name}"):
+        claim(state)
+
+
+def test_failed_start_and_leaving_keep_data_and_leaving_removes_keys(traversable_dir: Path) -> None:
+    state, volumes = traversable_dir / "n1", ("worker/volumes/data/table", "worker/cluster-volumes/v1/published/table")
+    retained = {*volumes, "worker/volumes.json", "worker/stack-images/layer", "raft.old/log", "linked/table"}
+    removed = {"raft/data.key", "certificates/swarm-node.key", "worker/tasks/t1/secret", ".half-raft.old/data.key"}
+    layout = Layout(state)
+    layout.claim()
+    for name in retained | removed:
+        (state / name).parent.mkdir(parents=True, exist_ok=True)
+        (state / name).touch()
+    (state / "worker" / "link").symlink_to(state / "linked")
+    layout.undo_claim()
+    for remove in (Layout(state).remove_node_state, lambda: Layout(state).clear_stopped_store("")):
+        with pytest.raises(FailedPrecondition, match="already running"):
+            remove()
+    layout.release()
+    assert all((state / name).exists() for name in retained | removed)
+    layout.remove_node_state(NodeId("former"))
+    assert {name for name in retained | removed if (state / name).exists()} == retained
+    assert (state / "worker" / "former-node-ids").read_text() == "former\n"
+    layout.remove_node_state()
+    assert all((state / name).exists() for name in volumes)
