@@ -377,6 +377,10 @@ def test_alert_creates_and_removes_its_own_secret_without_touching_user_secrets(
                 await alerts.create("mine", "https://example.org/x")
             assert [each.spec.data for each in state.secrets.values()] == [b"x"]
             assert await alerts.list() == ()
+            await alerts.create("left", "https://example.org/old")
+            await swarm.client.resources.remove("alert:left")  # An interrupted removal leaves the secret.
+            await alerts.create("left", "https://example.org/new")
+            assert find_destination(state, "left").address == "https://example.org/new"
 
     run_async(scenario())
 
@@ -395,6 +399,8 @@ def test_alert_does_not_use_user_created_secret_that_has_same_name_as_its_own() 
             ):
                 await swarm.sender.send_test_notification("ops")
             assert receiver.requests == []
+            await swarm.client.alerts.remove("ops")
+            assert [each.spec.data for each in swarm.server.state.secrets.values()] == [address]
 
     run_async(scenario())
 

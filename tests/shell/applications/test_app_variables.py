@@ -266,7 +266,9 @@ def test_operator_can_keep_admin_values_but_claim_no_others(data: bytes, is_allo
     process = service("site_app", using(), {PROGRAM: "here"})
     assert (not denial(write, stored, process, user=STACK_OPERATOR)) == is_allowed
     admin_only = service("site_app", TaskSpec(driver="process"), {PROGRAM: "here"})
-    for objects in ((process,), (replace(stored, number=2), process), (stored, admin_only)):
+    shop = named("shop_swarmbus.env.1", {**labels, "com.docker.stack.namespace": "shop"})
+    foreign = replace(stored, spec=replace(stored.spec, annotations=shop))
+    for objects in ((process,), (replace(stored, number=2), process), (foreign, process), (stored, admin_only)):
         assert denial(write, *objects, user=STACK_OPERATOR)
 
 

@@ -8,11 +8,12 @@ from swarmbus.dispatcher.core.brokers.logs import LogBroker
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.kit.errors import PermissionDenied
-from swarmbus.kit.messages.logs import LogSelector, SubscribeLogs
+from swarmbus.kit.messages.logs import LogLine, LogOptions, LogSelector, PublishLogs, SubscribeLogs
 from swarmbus.kit.model.objects import Service, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import FileTarget, Mount, Replicated, SecretReference
-from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.states import LogStream, MountType, TaskState
+from swarmbus.kit.state.transaction import Transaction, build_remove_op
 from tests.shell.databases.test_database_permissions import CONFINED, INSTANCE, PROD, REFERENCES, Cluster
 from tests.support.components.user_requests import OPERATOR, build_spec, build_state, list_objects
 
@@ -47,6 +48,22 @@ def test_log_is_hidden_from_users_who_cannot_connect(user, database):
     for field in ("service_ids", "task_ids"):
         with pytest.raises(PermissionDenied, match="stored data"):
             list_requested_logs(state, user, **{field: PARTS})
+
+
+def test_request_log_and_search_for_removed_tasks_omit_hidden_log():
+    state, broker = build_cluster(PROD), LogBroker()
+    can_read, selector = PermissionCheck(OPERATOR, state).can_read_log, LogSelector(service_ids=("prod", "web"))
+    broker.subscribe(state, "r", SubscribeLogs(selector=selector, options=LogOptions(requests=True)), can_read)
+    assert broker.list_request_services("r") == ["web"]
+
+    broker.subscribe(state, "s", SubscribeLogs(selector=replace(selector, include_removed=True)), can_read)
+    ((node, request),) = broker.search_removed_tasks(state, "s", {"n1"})
+    line = LogLine(task_id="t", node_id=node, service_id="prod", timestamp=1.0, stream=LogStream.STDOUT, data=b"row")
+    assert request.search.service_ids == ("web",)
+    assert not broker.publish(node, PublishLogs(subscription_id=request.subscription_id, lines=(line,)))
+
+    state.apply(Transaction(client="admin", sequence=1, at=0, ops=(build_remove_op(state.services["prod"]),)))
+    assert list_requested_logs(state, OPERATOR, node_ids=("n1",)) <= {"web", "prod-archiver"}
 
 
 def test_operator_reads_log_of_confined_database():

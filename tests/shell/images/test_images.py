@@ -48,7 +48,9 @@ async def engine_node(
 
     async def follow() -> None:
         request = SessionRequest(
-            description=NodeDescription(hostname=name, drivers=(driver,)), answers_about_images=responds
+            description=NodeDescription(hostname=name, drivers=(driver,)),
+            answers_about_images=responds,
+            uses_stored_logins=responds,
         )
         async with swarm.connection.open(SESSION, request, meta=Agent(swarm, name).meta) as messages:
             async for message in messages:

@@ -289,6 +289,11 @@ def test_sign_in_write_changes_only_own_record(user: User, name: str) -> None:
         changed = {each.id for each in list_objects(manager.state) if each not in before}
         assert changed == ({"swarmbus-sign-ins", f"swarmbus-sign-ins:{user.name}"} if is_own else set())
 
+        link = await manager.send(OPERATOR, sign_ins.CREATE_LINK, sign_ins.CreateLinkRequest())
+        await manager.send(OPERATOR, sign_ins.REDEEM_LINK, sign_ins.RedeemLinkRequest(code=link.code))
+        listed = await manager.send(user, sign_ins.LIST_SESSIONS, sign_ins.ListSessionsRequest())
+        assert len(listed.sessions) == (user is OPERATOR)
+
     run_async(scenario())
 
 

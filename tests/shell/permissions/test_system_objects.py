@@ -15,6 +15,7 @@ from msgspec.structs import replace
 import swarmbus
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.permissions import reserved_labels
+from swarmbus.features.alerts.messages import DESTINATION
 from swarmbus.features.volume_backups.records import SAVE
 from swarmbus.kit.errors import AlreadyExists, Conflict, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import control, networks, secrets_configs
@@ -184,6 +185,7 @@ def test_operator_is_denied_every_operation_on_system_secret(name: str) -> None:
 @pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])
 def test_operator_is_allowed_every_operation_on_ordinary_secret(user: User) -> None:
     assert [denial(write, user=user) for write in uses_of("site_plain")] == [""] * 7
+    assert not send(user, *relabel_secret("site_plain", {"a": "b"}), *OBJECTS).secret.spec.data
 
 
 def test_operator_can_scale_but_not_modify_service_that_uses_system_secret() -> None:
@@ -282,6 +284,14 @@ def test_reserved_label_is_denied_on_every_object(label: str, user: User) -> Non
         assert f"label {label}" in denial(write, stored, user=user), write
 
 
+def test_operator_cannot_set_or_remove_labels_that_leader_and_nodes_trust() -> None:
+    names = """alert background-copy build database.remote-backup env.admin env.unchanged git-follower
+        guest.places network.id network.name node.id registry registry.stack restore-applied restore-test.original
+        system-task""".split()  # noqa: SIM905 - a list would need a line for each
+    rules = reserved_labels.list_reserved_labels()
+    assert {rules[f"swarmbus.{name}"] for name in names} == {reserved_labels.ADMINS_ONLY}
+
+
 def test_operator_can_keep_but_not_change_or_remove_label_reserved_for_admins() -> None:
     shared = {"swarmbus.shared": "shop"}
     stored = secret("site_shared", shared)
@@ -341,3 +351,9 @@ def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
         "add a rule for these labels to reserved_labels.py, or to the rules of their feature"
     )
     assert "swarmbus.ends" in labels
+
+
+@pytest.mark.parametrize("user", [OPERATOR, replace(OPERATOR, role=UserRole.VIEWER)], ids=["operator", "viewer"])
+def test_user_cannot_read_address_of_alert(user: User) -> None:
+    with pytest.raises(PermissionDenied):
+        send(user, DESTINATION, control.GetRequest(ref="ops"))

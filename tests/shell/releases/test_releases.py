@@ -51,6 +51,8 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages import session
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.needed_images import ImageReport
+from swarmbus.kit.messages.session import HEARTBEAT, Heartbeat
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Resource, Task
 from swarmbus.kit.model.port_responses import HttpResult
@@ -303,7 +305,9 @@ def test_history_is_bounded_and_retains_its_images(run: Any) -> None:
             await blog.deploy(render(web=image), stable_s=0)
         assert [each.number for each in await blog.client.releases.list("blog")] == list(range(3, RELEASES_MAX + 3))
         assert set(NeededImageIndex(blog.state).list_retained_images()) == set(images[2:])
-        listed = NeededImageIndex(blog.state).get_list()
+        agent = next(iter(blog.swarm.agents.values()))
+        heartbeat = Heartbeat(session_id=agent.session, images=ImageReport(is_deleting=True))
+        listed = (await agent.call(HEARTBEAT, heartbeat)).images.needed
         assert listed.rollback == tuple(reversed(images[2:-1]))
         assert listed.optional_count == len(listed.rollback) - 1
 

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.dropped_grants import build_grant
+from swarmbus.dispatcher.core.permissions.logins import check_login_change, find_lookup_login
 from swarmbus.dispatcher.core.versions.secret_rotation import rotation_rollback_writes
-from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
+from swarmbus.features.applications.objects import FOLLOWER_LABEL
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.messages import control, networks, secrets_configs
+from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
+from swarmbus.kit.messages.volumes import REMOVE_LOCAL_VOLUME
 from swarmbus.kit.model import specs
-from swarmbus.kit.model.objects import Config, Network, Secret, Service
+from swarmbus.kit.model.objects import Config, LocalVolume, Network, Secret, Service, Task, UpdateStatus
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, UpdateState
+from swarmbus.kit.model.storage.local_volumes import SLOT_SUFFIX, HeldVolume, build_local_volume_id, get_volume_key
 from tests.support.components.user_requests import OPERATOR, Manager, build_account, build_state, send
 from tests.support.running import run_async
+from tests.support.simulated.convergence import a_node
 
 SITE = replace(OPERATOR, stacks=("site",))
 ADMIN = replace(OPERATOR, name="root", role=UserRole.ADMIN)
@@ -139,6 +148,15 @@ def test_new_privileged_service_does_not_get_version_that_operator_may_have_writ
         send(ADMIN, control.CREATE_SERVICE, request, build_account(user), *versions)
 
 
+def test_new_login_service_does_not_get_version_that_operator_may_have_written():
+    ingress = specs.IngressConfig(http=specs.HttpConfig(forward_auth="shop_login:80/"))
+    panel = service("shop_panel", specs.PortConfig(target_port=80, ingress=ingress), **PRIVILEGED)
+    request = control.CreateServiceRequest(spec=service("shop_login", secrets=using_key("v1")).spec)
+    versions = key("v1", superseded_by="v2"), key("v2", number=2)
+    with pytest.raises(Conflict, match="was rotated"):
+        send(ADMIN, control.CREATE_SERVICE, request, build_account(OPERATOR), panel, *versions)
+
+
 @pytest.mark.parametrize("options", [{"forward_auth": "shop_login:80/"}, {"basic_auth_secret": "shop_key"}, {}])
 def test_secret_that_guards_protected_service_cannot_be_mounted(options):
     port = specs.PortConfig(target_port=80, ingress=specs.IngressConfig(http=specs.HttpConfig(**options)))
@@ -172,3 +190,135 @@ def test_template_cannot_test_value_of_secret_that_is_mounted_under_wrong_name()
         return str(error.value)
 
     assert get_error("x") == get_error("y")
+
+
+def mounting(name, source, kind=MountType.VOLUME, **container):
+    return service(name, mounts=(specs.Mount(type=kind, source=source, target="/d"),), **container)
+
+
+def ordering(name, host, secret):
+    port = http(host)
+    return service(
+        name, replace(port, published_port=443, ingress=replace(port.ingress, tls_auto=True, tls_secret=secret))
+    )
+
+
+def with_image(stored, image, login=""):
+    container = replace(stored.spec.task.container, image=image, registry_auth=login)
+    return replace(stored, spec=replace(stored.spec, task=replace(stored.spec.task, container=container)))
+
+
+def before(stored, earlier):
+    return replace(stored, previous_spec=earlier.spec, update_status=UpdateStatus(state=UpdateState.UPDATING))
+
+
+def script(version, **fields):
+    return Config(id=version, spec=specs.ConfigSpec(annotations=named("shop_sh"), data=b"x"), **fields)
+
+
+def using_script(version):
+    return service(
+        "site_web",
+        configs=(specs.ConfigReference(config_id=version, config_name="shop_sh", target=specs.FileTarget(name="sh")),),
+    )
+
+
+def volume(name):
+    held = HeldVolume(name=name, engine="docker", made_at=5.0)
+    return LocalVolume(id=build_local_volume_id("n1", get_volume_key(held)), node_id="n1", held=held)
+
+
+SHOP, WEB, CLUSTER = service("shop_web"), service("site_web"), MountType.CLUSTER
+DISK = mounting("shop_db", "shop_disk", CLUSTER, **PRIVILEGED)
+FOLLOWER = replace(WEB, spec=replace(WEB.spec, annotations=named("site_web", **{FOLLOWER_LABEL: "true"})))
+SHOP_IMAGE = with_image(SHOP, f"127.0.0.1:4252/shop/web@sha256:{'0' * 64}")
+SITE_TLS = Secret(id="tls", spec=specs.SecretSpec(annotations=named("site_tls")))
+SHOP_SITE = ordering("shop_web", "shop.test", "site_tls")
+
+
+@pytest.mark.parametrize(
+    ("user", "old", "new", "stored", "reason"),
+    [
+        (OPERATOR, None, mounting("site_db", "shop_disk", CLUSTER), [DISK], "only admins can change"),
+        (OPERATOR, None, mounting("site_db", "group:fast", CLUSTER), [DISK], "only admins can change"),
+        (OPERATOR, None, mounting("site_db", f"db{SLOT_SUFFIX}"), [mounting("a", "db-2", **PRIVILEGED)], "db-2 is used"),
+        (
+            OPERATOR, None, service("a", attached=(specs.NetworkAttachmentConfig(target="n", driver_options={"a": ""}),)),
+            [], "network options",
+        ),
+        (OPERATOR, FOLLOWER, None, [], "is a system service"),
+        (OPERATOR, None, with_image(WEB, "localhost/a"), [with_image(SHOP, "localhost/a")], "link-local"),
+        (
+            OPERATOR, None, service("site_web", attached=(specs.NetworkAttachmentConfig(target="n"),)),
+            [Network(id="n", spec=specs.NetworkSpec(annotations=FOLLOWER.spec.annotations))], "belongs to system",
+        ),
+        (
+            SITE, None, service("site_web", attached=(specs.NetworkAttachmentConfig(target="n"),)),
+            [Network(id="n", spec=specs.NetworkSpec(annotations=named("shop_net", **{SHARED_LABEL: "blog"})))], "not found",
+        ),
+        (SITE, volume("site_data"), None, [mounting("shop_db", "site_data")], "not found"),
+        (SITE, None, mounting("site_db", "site_data"), [before(SHOP, mounting("shop_web", "site_data"))], "not found"),
+        (SITE, using_script("v2"), using_script("v1"), [script("v1", superseded_by="v2"), script("v2")], "not found"),
+        (SITE, before(WEB, SHOP_IMAGE), with_image(WEB, SHOP_IMAGE.spec.task.container.image), [], "not an image of"),
+        (SITE, None, SITE_TLS, [SHOP_SITE], "is also used outside"),
+        (SITE, None, SITE_TLS, [before(SHOP, SHOP_SITE)], "is also used outside"),
+        (SITE, None, ordering("site_web", "site.test", "site_tls"), [SHOP_SITE], "secret not found"),
+        (SITE, None, ordering("site_web", "site.test", "shop_tls"), [script("v1")], "secret not found"),
+        (SITE, *(ordering("site_web", x, "shop_key") for x in ("a.test", "b.test")), [key("v1")], "secret not found"),
+    ],
+)  # fmt: skip
+def test_operator_cannot_reach_other_services_indirectly(user, old, new, stored, reason):
+    state = build_state(*stored, *filter(None, [old]))
+    with pytest.raises(SwarmError, match=reason):
+        PermissionCheck(user, state).check_change(old, new)
+
+
+def test_operator_cannot_exec_into_task_with_protected_volume_or_unknown_spec():
+    stored = mounting("site_web", "data"), mounting("shop_db", "data", **PRIVILEGED)
+    for task, reason in ("site_web", "volume data is used by"), ("old", "spec no longer exists"):
+        request = OpenExec(task_id=task, act=RunCommand(argv=("sh",)))
+        with pytest.raises(PermissionDenied, match=reason):
+            send(OPERATOR, OPEN, request, *stored, Task(id="old", service_id="site_web", spec_version=9))
+
+
+@pytest.mark.parametrize(("name", "reason"), [("data", "does not belong to a stack"), ("shop_data", "only admins")])
+def test_node_gets_no_request_to_remove_volume_that_operator_cannot_remove(name, reason):
+    with pytest.raises(PermissionDenied, match=reason):
+        send(
+            OPERATOR, REMOVE_LOCAL_VOLUME, REMOVE_LOCAL_VOLUME.request(name=name, node="n1"), a_node("n1"), volume(name)
+        )
+
+
+@pytest.mark.parametrize(
+    ("user", "other", "is_denied"), [(OPERATOR, {}, False), (OPERATOR, PRIVILEGED, True), (SITE, {}, True)]
+)
+def test_rollback_gives_code_of_operator_no_volume_that_they_could_not_mount(user, other, is_denied):
+    stored = replace(mounting("site_web", "shop_data"), previous_spec=with_image(WEB, "old").spec, spec_version=2)
+    request = control.UpdateServiceRequest(service_id=stored.id, version=0, rollback=True)
+    others = build_account(user), mounting("shop_db", "shop_data", **other)
+    with pytest.raises(FailedPrecondition, match="would stop using volume") if is_denied else nullcontext():
+        send(ADMIN, control.UPDATE_SERVICE, request, stored, *others)
+
+
+def test_operator_gets_registry_login_only_of_services_that_they_can_change():
+    private = with_image(SHOP, "reg.test/shop", "sesame")
+    request = control.CreateServiceRequest(spec=with_image(WEB, "reg.test/shop").spec)
+    state = build_state(build_account(SITE), private)
+    run_async(Manager(state).send(SITE, control.CREATE_SERVICE, request))
+    assert not state.find_service_by_name("site_web").spec.task.container.registry_auth
+    assert "sesame" not in repr(build_grant(private.spec, ()))
+    protected = with_image(service("shop_web", **PRIVILEGED), "reg.test/shop", "sesame")
+    assert [find_lookup_login(build_state(x), OPERATOR, "reg.test/a") for x in (private, protected)] == ["sesame", ""]
+    with pytest.raises(PermissionDenied, match="the login applies to service shop_web"):
+        check_login_change(build_state(before(SHOP, protected)), OPERATOR, "reg.test", "shop", is_removal=False)
+
+
+def test_config_is_not_removed_while_update_starts_to_use_it():
+    async def scenario():
+        manager, removal = Manager(build_state(build_account(ADMIN), WEB, script("v1"))), secrets_configs.REMOVE_CONFIG
+        return await asyncio.gather(
+            manager.is_accepted(ADMIN, control.UPDATE_SERVICE, control.build_spec_update(WEB, using_script("v1").spec)),
+            manager.is_accepted(ADMIN, removal, removal.request(config_id="v1")),
+        )
+
+    assert sorted(run_async(scenario())) == [False, True]

@@ -44,9 +44,10 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.typed_data.node_reports import HOST_VOLUMES
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
-from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
+from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name, parse_expiry_record
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
+from tests.shell.permissions.test_system_objects import BACKUP
 from tests.support.components.user_requests import (
     OPERATOR,
     SITE_OPERATOR,
@@ -131,6 +132,13 @@ def test_volumes_of_operators_change_are_isolated() -> None:
         DATA.name,
         "b",
     )
+
+
+def test_volume_of_earlier_version_stays_isolated_when_operator_mounts_another() -> None:
+    state = apply(control.UPDATE_SERVICE, update(spec=MOUNTED.spec), PLAIN)
+    request = control.build_spec_update(state.services["s1"], mounting("site_other"))
+    run_async(Manager(state).send(OPERATOR, control.UPDATE_SERVICE, request))
+    assert list_isolated_volumes(state, state.spec("s1", 2)) == (DATA.name,)
 
 
 @pytest.mark.parametrize("node", [node_with(), node_with(DATA)], ids=["unreported", "reported"])
@@ -241,6 +249,12 @@ def test_volume_stays_exposed_after_its_service_until_admin_only_service_mounts_
     assert find_gained() == [("site_files", False)]
 
 
+def test_backup_job_does_not_make_volume_of_operator_trusted() -> None:
+    container = replace(BACKUP.spec.task.container, mounts=MOUNTED.spec.task.container.mounts)
+    backup = replace(BACKUP, spec=replace(BACKUP.spec, task=replace(BACKUP.spec.task, container=container)))
+    assert VolumeExposure(build_state(build_account(OPERATOR), COPY, MOUNTED, backup)).exposed == {DATA.name}
+
+
 def leave_unused_volume(*, is_admin_only: bool) -> StoreState:
     """Return a cluster with one volume, whose service was removed."""
     swarm = MemorySwarm(1)
@@ -274,6 +288,17 @@ def test_operator_reaches_unused_volume_unless_admin_only_service_left_it(user, 
     state = leave_unused_volume(is_admin_only=True)
     with pytest.raises(PermissionDenied, match="volume site_files has data that only admins can use"):
         PermissionCheck(user, state).check_change(*build_change(action, state))
+
+
+@pytest.mark.parametrize("known", [{"volumes": ()}, {"at": 2.0}], ids=["adds volume", "expires earlier"])
+def test_operator_cannot_change_expiry_to_remove_volume_of_admin_only_service(known: dict[str, Any]) -> None:
+    state = leave_unused_volume(is_admin_only=True)
+    _, new = build_change("expire", state)
+    annotations = replace(new.spec.annotations, labels=replace(parse_expiry_record(new), **known).labels)
+    with pytest.raises(PermissionDenied, match="only admins can use"):
+        PermissionCheck(OPERATOR, state).check_change(
+            replace(new, spec=replace(new.spec, annotations=annotations)), new
+        )
 
 
 @pytest.mark.parametrize(("owner", "other"), [("site", "site_old"), ("site_old", "site")])

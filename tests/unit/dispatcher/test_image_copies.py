@@ -20,9 +20,10 @@ from swarmbus.dispatcher.core.sessions import image_copies, needed_images
 from swarmbus.dispatcher.core.sessions.image_copies import RECOVERY_S, REPORTS_DUE_S, ImageCopies
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.dispatcher.shell.control import ControlApi
+from swarmbus.kit.bus.api import Caller
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
-from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest
+from swarmbus.kit.messages.control import LEAVE, DepartRequest, RemoveNodeRequest
 from swarmbus.kit.messages.needed_images import ImageReport
 from swarmbus.kit.messages.session import Heartbeat
 from swarmbus.kit.model.ids import NodeId
@@ -33,6 +34,7 @@ from swarmbus.kit.model.syntax.image_names import get_store_key
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_NAMESPACE
 from swarmbus.kit.model.workloads.stack_image_store import build_stack_store_spec
 from swarmbus.kit.state.tables import Table, encode_object
+from swarmbus.kit.wire.codec import encode
 from swarmbus.operations.images.push import build_image_store_spec
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.running import run_async
@@ -203,6 +205,20 @@ def test_drain_of_last_holder_is_accepted_with_warning(served: Cluster, reports:
             await warn_of_images(context := Mock(client=client), N1)
             assert warning in context.output.print_warnings.call_args.args[0][0]
             assert (await client.nodes.set_availability(N1, Availability.DRAIN)).spec.availability is Availability.DRAIN
+
+    run_virtual(scenario)
+
+
+def test_leader_rejects_departure_and_removal_of_last_holder(served: Cluster) -> None:
+    async def scenario(_: VirtualLoop) -> None:
+        served.report_copies(n2="declined")
+        leave_call = simulated_control.methods_of(served, Mock()).find(LEAVE.name)
+        with pytest.raises(FailedPrecondition, match="last copy of the image"):
+            await leave_call.run(Mock(caller=Caller(node_id=N1), remaining_s=None), encode(DepartRequest()))
+        served.lose_node(N1)
+        async with simulated_control.client_of(served) as client:
+            with pytest.raises(FailedPrecondition, match="last copy of the image"):
+                await client.nodes.remove(N1)
 
     run_virtual(scenario)
 

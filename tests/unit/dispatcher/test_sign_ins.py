@@ -37,6 +37,7 @@ from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, hash_to
 from swarmbus.kit.state.redaction import without_secrets
 from swarmbus.kit.state.transaction import Transaction, build_remove_op, build_update_op, create
 from tests.support.components.user_requests import build_account, build_state, list_objects
+from tests.support.simulated.convergence import MemorySwarm
 
 ANA = User(name="ana", role=UserRole.OPERATOR, public_key=b"a" * 32, ends_at=4e9)
 BO = replace(ANA, name="bo", public_key=b"b" * 32)
@@ -102,6 +103,8 @@ def test_session_ends_when_its_user_expires() -> None:
     cluster.now = 2000.0
     with pytest.raises(FailedPrecondition, match="user renew ana"):
         cluster.link()
+    with pytest.raises(Unauthenticated):
+        rules.identify_requester(cluster.state, "uid:ana", ANA.public_key, cluster.now)
 
 
 def test_code_and_digest_are_not_tokens() -> None:
@@ -303,3 +306,20 @@ def test_sessions_end_with_admin_who_issued_their_link(new: User | None) -> None
     (step,) = (each for each in loop.plan(view, keys, cluster.now).steps if each.key == "bo")
     stored = decode_sign_ins(step.puts[-1])  # Gateways read the stored record.
     assert stored.sessions == stored.links == ()
+
+
+def test_leader_removes_session_when_first_admin_in_chain_of_links_is_removed() -> None:
+    cluster = Cluster(*ADMINS, replace(BO, name="cy", public_key=b"c" * 32))
+    token = cluster.redeem(cluster.link("bo", Requester(user=ADMINS[0])))
+    cluster.redeem(
+        cluster.link("cy", rules.identify_requester(cluster.state, "uid:bo", hash_token(token), cluster.now))
+    )
+    swarm = MemorySwarm(0)
+    swarm.now = cluster.now
+    swarm.write(create(Extension(id="users", spec=KIND_SPEC)), *map(create, cluster.state.extensions.values()))
+    swarm.write(*map(create, cluster.state.resources.values()))
+    swarm.settle()
+    assert SIGN_INS.read(swarm.state, "cy").sessions
+    swarm.write(build_remove_op(swarm.state.resources["user-ana"]))
+    swarm.settle()
+    assert not SIGN_INS.read(swarm.state, "cy").sessions

@@ -9,10 +9,17 @@ import pytest
 
 from swarmbus.features.alerts.records import Alert, AlertFormat, decode_alert, encode_alert_resource
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
-from swarmbus.kit.messages.control import ClusterReply, ObjectEvent, ObjectEvents, ServiceList, TaskList
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.control import ClusterReply, Filters, ObjectEvent, ObjectEvents, ServiceList, TaskList
 from swarmbus.kit.messages.diagnosis import HistoryReply
 from swarmbus.kit.messages.logs import LogBatch
-from swarmbus.kit.messages.redaction import needs_no_redaction, redact_for_role
+from swarmbus.kit.messages.redaction import (
+    check_viewer_filters,
+    may_have_fingerprints,
+    needs_no_redaction,
+    redact_for_role,
+    without_system_fingerprints,
+)
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.ids import ClusterId, ConfigId, ResourceId, SecretId, ServiceId
@@ -58,10 +65,10 @@ SECRET = Secret(id=SecretId("x1"), spec=SecretSpec(annotations=MARKED))
 RESOURCE = Resource(id=ResourceId("r1"), spec=ResourceSpec(annotations=NAME, kind="thing", payload=SENSITIVE.encode()))
 
 
-def history_of(obj: Object) -> HistoryReply:
+def history_of(obj: Object, cause: str = f"exec: runs mysql -p{SENSITIVE}") -> HistoryReply:
     data = encode_object(obj)
     event = ObjectEvent(action="update", table=TABLE_OF[type(obj)], object=data, old=data)
-    return HistoryReply(steps=(ObjectEvents(version=1, events=(event,), cause=f"exec: runs mysql -p{SENSITIVE}"),))
+    return HistoryReply(steps=(ObjectEvents(version=1, events=(event,), cause=cause),))
 
 
 @pytest.mark.parametrize("obj", [SERVICE, CONFIG, SECRET, RESOURCE], ids=lambda obj: type(obj).__name__)
@@ -118,3 +125,21 @@ def test_fingerprint_of_rejected_config_is_hidden_from_viewer_role() -> None:
         spec=ConfigSpec(annotations=Annotations(labels={REJECTED_FINGERPRINT_LABEL: SENSITIVE}), data=b""),
     )
     assert SENSITIVE.encode() not in msgspec.msgpack.encode(redact_for_role(UserRole.VIEWER, history_of(config)))
+
+
+@pytest.mark.parametrize("label", [FINGERPRINT, REJECTED_FINGERPRINT_LABEL])
+@pytest.mark.parametrize(("system", "labels"), [({"smtp"}, {}), ((), {"swarmbus.alert": "ops"})], ids=["name", "label"])
+def test_history_of_system_secret_has_no_fingerprint(label: str, system: Any, labels: dict[str, str]) -> None:
+    annotations = Annotations(name="SMTP", labels={**labels, label: SENSITIVE})
+    reply = history_of(Secret(id="x", spec=SecretSpec(annotations=annotations)), cause="")
+    assert may_have_fingerprints(msgspec.msgpack.encode(reply))
+    assert SENSITIVE.encode() not in msgspec.msgpack.encode(without_system_fingerprints(reply, system))
+
+
+@pytest.mark.parametrize("name", ["status-command", "system-task", "database.remote-backup"])
+def test_viewer_cannot_read_or_match_label_with_command_or_destination(name: str) -> None:
+    labels = {f"swarmbus.{name}": SENSITIVE}
+    assert SENSITIVE not in repr(redact_for_role(UserRole.VIEWER, Annotations(labels=labels)))
+    for filters in Filters(labels=labels), Filters(node_labels=labels):
+        with pytest.raises(InvalidArgument):
+            check_viewer_filters(filters)
