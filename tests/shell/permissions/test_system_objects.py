@@ -254,6 +254,9 @@ def test_operator_cannot_remove_ingress_network() -> None:
     "label",
     [
         "swarmbus.backups",
+        "swarmbus.backup-overrides",
+        "swarmbus.drilled",
+        "swarmbus.restore-test",
         "swarmbus.shared",
         "swarmbus.versions",
         "swarmbus.guest.id",

@@ -8,16 +8,19 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.kit_file import read_kit, write_kit
-from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, Predecessor
 from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.recovery.workflows.report import fetch_report
+from swarmbus.features.recovery.workflows.settings import write_settings
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Object, Secret
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, SecretSpec
@@ -66,6 +69,34 @@ def test_failed_probe_leaves_nothing(tmp_path: Path, probe: AsyncMock) -> None:
     with pytest.raises(FailedPrecondition, match="access denied"):
         session.enable()
     assert (list_objects(session.state), session.kit.exists()) == (before, False)
+
+
+def test_failed_probe_retains_keys_of_disabled_backups(tmp_path: Path, probe: AsyncMock) -> None:
+    session = Session(tmp_path)
+    session.enable()
+    run_async(enable.disable_backups(session))
+    before, probe.side_effect = (
+        (list_objects(session.state), read_kit(session.kit)),
+        FailedPrecondition("access denied"),
+    )
+    with pytest.raises(FailedPrecondition, match="access denied"):
+        session.enable("s3://host/new")
+    with pytest.raises(InvalidArgument, match="must not refer to a key"):
+        run_async(enable.enable_backups(session, None, {"KEY": MASTER_KEY_SECRET}, session.kit))
+    assert (list_objects(session.state), read_kit(session.kit)) == before
+
+
+def test_restored_cluster_writes_to_own_location_and_retains_earlier_history(tmp_path: Path) -> None:
+    session, older = Session(tmp_path), Predecessor(cluster_id="older", until=5.0)
+    session.enable()
+    expected = replace(
+        find_settings(session.state), unrestored={"volume a": "older"}, job_overrides={"a.node": JobOverrides(keep=())}
+    )
+    run_async(write_settings(session, replace(expected, mode=Mode.RESTORED, cluster_id="old", predecessors=(older,))))
+    session.enable(None)
+    assert replace(find_settings(session.state), retries=expected.retries) == replace(
+        expected, predecessors=(Predecessor(cluster_id="old", until=2e9), older)
+    )
 
 
 def test_kit_of_lost_cluster_is_rejected(tmp_path: Path, probe: AsyncMock) -> None:

@@ -58,7 +58,8 @@ def run_recovery(lost: Cluster, lost_id: str, new: Cluster, request: RecoveryReq
         if await settings.fetch_settings(context) is None:
             await settings.write_settings(context, build_settings(new, Mode.RECOVERING))
         try:
-            assert not (await run_with_crash(context, recover.RECOVERY, request, at_write=0)).error
+            if failure := (await run_with_crash(context, recover.RECOVERY, request, at_write=0)).error:
+                raise failure
         except FailedPrecondition as error:
             errors.append(str(error))
 

@@ -123,7 +123,7 @@ def test_status_names_server_for_admin() -> None:
     ("line", "summary"),
     [
         ("", "ssh could not connect or log in to the server"),
-        ("subprocess ssh: Connection refused", "Connection refused"),
+        ("subprocess ssh: sftp://bob:hunter2@nas: Connection refused", "sftp://nas: Connection refused"),
         ('subprocess ssh: Load key "/proc/2/fd/8": error in libcrypto', "SSH_KEY is not a valid private key"),
     ],
 )

@@ -26,6 +26,7 @@ from swarmbus.features.volume_backups.records import RECOVERY_KEY
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
 from swarmbus.kit.runtime.clock import SystemClock
+from tests.shell.volume_backups.test_backup_job import add_unreadable_snapshot
 from tests.support.components.image_nodes import served
 from tests.support.fakes.state_store import SERVER, UploadingCluster
 from tests.support.running import run_async
@@ -123,14 +124,24 @@ def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) 
         lost,
     }
     cluster.locate(base).unlink()
-    for image in (second, unused):
+    current = cluster.push(b"5", b"current")
+    for image in (second, unused, current):
         assert not cluster.request(store.SaveImages(to=cluster.to, images=(image,))).problems
+    with pytest.raises(DataLoss, match="damaged or missing"):
+        cluster.request(store.Prune(to=cluster.to, images=()))
+    bundles = set(cluster.bucket.glob("*/*/snapshots"))
     with Path(f"{IMAGES}.lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # A request for images doesn't block the state.
         cluster.request(store.SaveState(to=cluster.to, record=b"r", content=b"c", images=(second,)))
-    cluster.request(store.Prune(to=cluster.to, images=()))
-    restored = cluster.request(store.RestoreImages(to=cluster.to, images=(second, unused, corrupt)))
-    assert restored.problems.keys() == {unused, corrupt}
+    unreadable = add_unreadable_snapshot(*set(cluster.bucket.glob("*/*/snapshots")) - bundles)
+    with pytest.raises(DataLoss, match="damaged or missing"):
+        cluster.request(store.Prune(to=cluster.to, images=()))
+    unreadable.unlink()
+    cluster.request(store.Prune(to=cluster.to, images=(current,)))
+    assert current in cluster.request(store.MeasureImages(to=cluster.to, images=(current,))).sizes
+    foreign = f"127.0.0.1:4252/team/app@{second.partition('@')[2]}"
+    restored = cluster.request(store.RestoreImages(to=cluster.to, images=(second, unused, corrupt, foreign)))
+    assert restored.problems.keys() == {unused, corrupt, foreign}
     directory = store_for_task(Path.cwd()).directory
     assert {x.read_bytes() for x in directory.iterdir() if not second.endswith(x.name)} == {b"3", base, b"new"}
 

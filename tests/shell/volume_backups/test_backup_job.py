@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from swarmbus.features.volume_backups.core.branches import Lineage
 from swarmbus.features.volume_backups.programs import restic, uploading
 from swarmbus.features.volume_backups.programs.restic_rest_server import RepositoryServer
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG
@@ -112,6 +114,12 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
             thread.join()
 
 
+def add_unreadable_snapshot(directory: Path) -> Path:
+    path = directory / hashlib.sha256(b"damaged" * 9).hexdigest()
+    path.write_bytes(b"damaged" * 9)
+    return path
+
+
 def enforce_file_modes(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run restic without root's permission to read every file."""
     if os.geteuid() == 0:
@@ -151,11 +159,20 @@ def test_backup_retention_does_not_delete_snapshots_of_other_backup_jobs(
 ) -> None:
     job.run_restic("backup", "--host", "data", "--time", "2020-01-01 01:00:00", "data")
     [old] = job.stored_ids()
+    job.run_restic("backup", "--host", "other", "--tag", "this-job", "data")
+    uploading_tags = ",".join((restic.PENDING, *Lineage(token="a" * 12, branch="a" * 12, number=1).format_tags()))
+    job.run_restic("backup", "--host", "data", "--tag", uploading_tags, "data")
+    others = job.stored_ids()
     monkeypatch.setenv(RETENTION_TAG, "this-job")
     job.save("--keep-last=1")
     made = job.save("--keep-last=1")
     assert job.reported_ids() == [old, made.id]
-    assert job.stored_ids() == {old, made.id}
+    assert job.stored_ids() == {*others, made.id}
+
+    add_unreadable_snapshot(job.stored / "snapshots")
+    job.save("--keep-last=1")
+    assert "restic cannot load every snapshot" in job.message()
+    assert made.id in job.stored_ids()
 
 
 def test_backup_succeeds_when_files_are_deleted_while_it_runs(job: Job) -> None:

@@ -95,6 +95,7 @@ def test_unchanged_volume_is_uploaded_daily_or_with_new_settings(job: Job, monke
     assert sum("/keys/ " in each for each in save(job)) == 3, "restic starts to upload, to tag, and to verify"
     assert save(job, DAY_S)
     assert not save(job, DAY_S)
+    assert uploading.settle_timestamps.call_count == 4, "each upload must make later writes detectable"
     summaries = [each["summary"] for each in msgspec.json.decode(job.run_restic("snapshots", "--json"))]
     assert [each["files_unmodified"] for each in summaries] == [0, 1, 1, 0], "the daily upload reads every file"
 

@@ -15,14 +15,15 @@ from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.process.spec import check_task_supported
 from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL, RESTORE_TEST_LABEL
-from swarmbus.features.volume_backups.system_tasks import Restore
+from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME, Restore
 from swarmbus.features.volume_backups.workflows import restore_tests
+from swarmbus.features.volume_backups.workflows.jobs import build_restore_job_spec, get_job_repository
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.objects import EngineDescription, JobStatus, LocalVolume, SavedVolume, Service, Task
-from swarmbus.kit.model.specs import Mount, Platform
+from swarmbus.kit.model.specs import Mount, NetworkSpec, Platform
 from swarmbus.kit.model.states import MountType, TaskState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, build_local_volume_id
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction import build_update_op, create
@@ -41,6 +42,7 @@ class Cluster:
         self.served, self.server, self.capsys = served, served.server, capsys
         self.copy_state = TaskState.FAILED
         self.copy: Service | None = None
+        self.copy_networks: list[NetworkSpec] = []
         self.during_restore: Callable[[], object] = lambda: None
         self.server.run = self._run
         self.set_plugins(NodeCapability.RESTORE_TESTS)
@@ -99,6 +101,7 @@ class Cluster:
             self.during_restore()
         elif RESTORE_TEST_JOB_LABEL in service.spec.annotations.labels:
             self.copy = service
+            self.copy_networks = [self.server.state.networks[each.target].spec for each in service.spec.task.networks]
             self.server.add_task(service, 1, self.copy_state, error="scripted")
 
 
@@ -146,6 +149,45 @@ def test_restore_test_copy_mounts_restored_volume_twice_without_device_option(cl
     cluster.run_restore_test()
     restored = Mount(type=MountType.VOLUME, source=cluster.copy.name, target="/data")
     assert cluster.copy.spec.task.container.mounts == (restored, replace(restored, target="/log", subpath="log"))
+
+
+@pytest.mark.parametrize("driver", ["docker", "process"])
+def test_restore_test_copy_reaches_no_live_network_port_or_storage(cluster: Cluster, driver: str) -> None:
+    run_cli(cluster.capsys, "network", "create", "-d", "overlay", "shop")
+    others = (
+        "type=volume,source=uploads,target=/a",
+        "type=cluster,source=csi,target=/b",
+        "type=bind,source=/srv,target=/c",
+    )
+    cluster.prepare(
+        MOUNT, *(f"--mount={each}" for each in others), "--network=shop", "--publish=8080:80", driver=driver
+    )
+    cluster.run_restore_test()
+    spec = cluster.copy.spec
+    assert [(each.source, each.read_only) for each in spec.task.container.mounts[1:]] == [
+        ("", False),
+        ("", False),
+        ("/srv", True),
+    ]
+    ports = [(each.published_port, each.ingress.addresses) for each in spec.endpoint.ports]
+    assert (spec.task.driver_options.get("network"), [each.internal for each in cluster.copy_networks], ports) == (
+        ("none", [], []) if driver == "docker" else (None, [True], [(0, ("127.0.0.1",))])
+    )
+    assert [each.name for each in cluster.server.state.networks.values()] == ["shop"]
+
+
+def test_restore_test_removes_no_volume_of_another_restore(cluster: Cluster) -> None:
+    cluster.prepare()
+    state, source = cluster.server.state, get_job_repository(cluster.job)
+    for name, engine, tested in (("restored", "", ""), ("other-test", "", "other"), ("docker-test", "docker", "data")):
+        spec = build_restore_job_spec(
+            name, VolumeKey(engine=engine, name=name), source, (), (), {TESTED_VOLUME: tested}
+        )
+        cluster.served.call(lambda server, job=Service(id=name, spec=spec): server.commit(create(job)))
+        add(cluster.served, "alpha", name, engine=engine)
+    before = {*state.services, *state.local_volumes}
+    cluster.run_restore_test(code=0)
+    assert {*state.services, *state.local_volumes} == before
 
 
 def test_restore_test_copy_requires_sandbox_and_admin(cluster: Cluster) -> None:

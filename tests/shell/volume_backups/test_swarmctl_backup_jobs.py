@@ -16,7 +16,8 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node, get_or_build_copy
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
-from swarmbus.features.volume_backups.records import SAVE
+from swarmbus.features.volume_backups.core.snapshot_selection import SET_ASIDE
+from swarmbus.features.volume_backups.records import KEEP_CURRENT, PREFERS_DUMP, SAVE
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.system_tasks import Restore
 from swarmbus.features.volume_backups.workflows import restore
@@ -32,9 +33,10 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service
 from swarmbus.kit.model.specs import ReplicatedJob, VolumeCopy
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
-from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, nodes, run_cli
 from tests.support.fakes.control_server import ServedSocket
 from tests.unit.volume_backups.test_cluster_jobs import DESTINATION, KEY
@@ -102,6 +104,7 @@ def test_backup_update_changes_and_prints_only_specified_settings(
 ) -> None:
     printed = [line.strip() for line in back_up(capsys, flags).splitlines() if " -> " in line]
     assert format_settings(get_job_settings(job(served).spec)) == CREATED | changes
+    assert ("--still" in job(served).spec.task.container.command) is ("stop" in changes)
     assert printed == [f"{name}: {CREATED[name]} -> {value}" for name, value in changes.items()]
 
 
@@ -173,6 +176,48 @@ def test_existing_snapshots_are_pruned_only_when_keep_option_is_given(served: Se
     run_cli(capsys, "service", "rm", job(served).name)
     assert "are not deleted until you set keep" in back_up(capsys, "--to s3://host/other")
     assert spares_other_snapshots(job(served).spec)
+
+
+def test_new_destination_retains_key_of_job_and_drops_its_keep_current_request(
+    served: ServedSocket, capsys: Text
+) -> None:
+    back_up(capsys, "--keep-current")
+    before = job(served).spec.task.container
+    key = next(each for each in served.server.state.secrets.values() if each.name == "backup-key")
+    renamed = replace(key, spec=replace(key.spec, annotations=replace(key.spec.annotations, name="old-key")))
+    served.call(lambda server: server.commit(build_remove_op(key)) and server.commit(create(renamed)))
+    back_up(capsys, "--to s3://host/other")
+    after = job(served).spec.task.container
+    assert (after.secrets, [KEEP_CURRENT in repr(each.env) for each in (before, after)]) == (
+        before.secrets,
+        [True, False],
+    )
+
+
+def test_backup_store_is_private_and_bound_to_its_node_and_directory(served: ServedSocket, capsys: Text) -> None:
+    locations = [("alpha", "/srv/a"), ("alpha", "/srv/b"), ("beta", "/srv/a")]
+    for node, path in locations:
+        back_up(capsys, f"--to {node}:{path}", code=1)  # This server assigns no ports.
+    specs = [each.spec for each in served.server.state.services.values() if each.spec.endpoint.ports]
+    assert {(*each.task.placement.constraints, each.task.container.command[-1]) for each in specs} == {
+        (f"node.id=={nodes(served)[node]}", path) for node, path in locations
+    }
+    assert {port.ingress.addresses for each in specs for port in each.endpoint.ports} == {("127.0.0.1",)}
+    assert {secret.secret_name for each in specs for secret in each.task.container.secrets} == {"backup-door"}
+
+
+@pytest.mark.parametrize(("flags", "prefers_dump"), [((), "yes"), (("--allow-inconsistent",), "")])
+def test_restore_for_service_prefers_dump_and_renames_no_unreported_volume(
+    served: ServedSocket, capsys: Text, flags: tuple[str, ...], prefers_dump: str
+) -> None:
+    server = served.server
+    run_cli(
+        capsys, "service", "create", "-d", "--name", "db", "--mount=type=volume,source=copy,target=/data", "postgres"
+    )
+    server.run = lambda service_id: server.add_task(server.state.services[service_id], 1, TaskState.FAILED)
+    run_cli(capsys, "volume", "restore", "data", "--as", "copy", *flags, code=1)
+    env = dict(each.split("=", 1) for each in server.state.find_service_by_name("restore-copy").spec.task.container.env)
+    assert (env[PREFERS_DUMP], env.get(SET_ASIDE)) == (prefers_dump, None)
 
 
 def test_backup_job_name_gets_numeric_suffix_when_default_name_is_taken(served: ServedSocket) -> None:

@@ -78,7 +78,11 @@ def test_restic_backs_up_checks_prunes_and_restores(server: RepositoryServer, tm
 def test_request_with_wrong_password_is_rejected(server: RepositoryServer) -> None:
     send_request(server, "POST", "/data/?create=true")
     for method, path in (("GET", "/data/config"), ("POST", "/other/?create=true"), ("DELETE", "/data/config")):
-        assert send_request(server, method, path, password=b"guess")[0] == 401
+        for password in (b"guess", b""):
+            assert send_request(server, method, path, password=password)[0] == 401
+        with closing(http.client.HTTPConnection(*server.server_address, timeout=scaled(10))) as connection:
+            connection.request(method, path)
+            assert connection.getresponse().status == 401
     assert [path.name for path in server.directory.iterdir()] == ["data"]
 
 
@@ -89,7 +93,7 @@ def test_corrupt_upload_and_invalid_path_are_not_stored(server: RepositoryServer
     assert send_request(server, "GET", f"/data/data/{name}")[0] == 404
     assert send_request(server, "POST", f"/data/data/{name}", b"whole")[0] == 200
     assert send_request(server, "GET", f"/data/data/{name}") == (200, b"whole")
-    for path in ("/../etc/passwd", "/data/other/" + name, "/data/data/../../x", "/.hidden/config"):
+    for path in ("/../etc/passwd", "/data/other/" + name, "/data/data/../../x", "/.hidden/config", "/../config"):
         assert send_request(server, "POST", path, b"x")[0] == 404
     assert not [path for path in server.directory.rglob("*") if path.name.startswith(".arriving")]
 

@@ -122,6 +122,7 @@ def test_later_volume_gets_job_that_runs_immediately() -> None:
     for service in (*cluster.jobs, *cluster.stores):
         assert cluster.running(service.name)
         assert not find_service_errors(service.spec, None)
+        assert set(SECRETS.used_by(service.spec)) == {"s3-id", records.DATA_KEY_SECRET}, "no task gets the master key"
     assert not any(each.as_of for each in cluster.report.items)
     cluster.finish_jobs()
     cluster.record_upload()

@@ -21,10 +21,12 @@ from swarmbus.features.recovery.core.catalog import (
 )
 from swarmbus.features.recovery.workflows import state_store, uploader
 from swarmbus.features.recovery.workflows.state_store import SavedState, list_clusters, load_state
+from swarmbus.features.volume_backups.spec.options import BackupOptions
+from swarmbus.features.volume_backups.workflows.cluster_copies import override_settings
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.model.extensions import ExtensionSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId, SecretId
-from swarmbus.kit.model.objects import Extension, Resource, Secret
+from swarmbus.kit.model.objects import AcmeAccount, Extension, Resource, Secret
 from swarmbus.kit.model.security.users import KIND, User, UserRole, encode_user_resource
 from swarmbus.kit.model.specs import Annotations, CronSchedule, ReplicatedJob, SecretSpec
 from swarmbus.kit.model.states import TaskState
@@ -32,6 +34,8 @@ from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.fakes.state_store import MASTER_KEY, UploadingCluster
 from tests.support.running import run_async
+from tests.unit.ca.test_certificate_orders import AUTHORITY
+from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.recovery.test_enabled_backups import Cluster as EnabledCluster
 
 DAY = 86400.0
@@ -97,6 +101,31 @@ def test_state_upload_coalesces_changes_and_survives_leader_change() -> None:
     assert {"a", "b", "c"} <= {each.id for each in cluster.load().objects}
     assert b"hidden" not in cluster.saved[-1].content
     assert len(cluster.catalog) == 1
+
+
+def test_state_upload_follows_changes_of_existing_objects() -> None:
+    cluster, account = Cluster(), AcmeAccount(settings=AUTHORITY, key=b"key")
+    cluster.create_service(replicas=0)
+    cluster.add_secret("a")
+    add_copies(cluster, "n1")
+    cluster.upload_after(0)
+    state = cluster.state
+    for change in (
+        lambda: cluster.write(
+            build_update_op(replace(cluster.service(), spec=replace(cluster.service().spec, rebalance=True)))
+        ),
+        lambda: cluster.write(
+            build_update_op(replace(state.secrets["a"], spec=replace(state.secrets["a"].spec, data=b"new")))
+        ),
+        lambda: cluster.change_node(
+            "n1", spec=replace(state.nodes["n1"].spec, annotations=Annotations(labels={"a": "b"}))
+        ),
+        lambda: pin(cluster, "n1"),
+        lambda: cluster.write(build_update_op(replace(state.cluster, acme_account=account))),
+    ):
+        change()
+        assert cluster.count_uploads() == 1
+    assert cluster.load().objects[-1].acme_account == account
 
 
 def test_idle_cluster_contacts_destination_daily_and_repairs_catalog() -> None:
@@ -240,7 +269,9 @@ def test_cluster_selection_never_falls_back_silently() -> None:
 def test_emptied_destination_restarts_jobs_once_despite_leader_change() -> None:
     cluster, [job] = Cluster(), EnabledCluster().jobs
     services = cluster.context.client.services
-    services.list.return_value.append(job)
+    customized = replace(job, id="customized", spec=override_settings(job.spec, BackupOptions(keep=())))
+    services.list.return_value += [job, customized]
+    services.update = AsyncMock()
     services.remove = AsyncMock(side_effect=[Unavailable("no leader"), None])
     cluster.upload_after(0)
     assert not services.remove.mock_calls
@@ -250,4 +281,5 @@ def test_emptied_destination_restarts_jobs_once_despite_leader_change() -> None:
         cluster.change_leader()
         cluster.upload_after(30, 30, DAY)
         assert services.remove.mock_calls == [call(job.id)] * 2
+        assert [each.args[0] for each in services.update.mock_calls] == [customized.id]
     assert not cluster.status.state.error

@@ -30,6 +30,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, RestartCondition, TaskState
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.dispatcher.test_volume_pinning import a_database, active_tasks, with_volume
+from tests.unit.volume_moves.test_volume_move_groups import cluster_with, mounting
 
 LATER = CronSchedule(cron="0 3 * * *")
 
@@ -107,6 +108,16 @@ def test_task_stopped_for_backup_restarts_with_old_spec_while_update_is_paused()
     swarm.responsive_nodes.add(NodeId(node))
     swarm.advance_time(90)
     assert swarm.images(swarm.running("db")) == ["v1"]
+
+
+def test_backup_stops_every_writer_of_its_volume_and_no_other_task() -> None:
+    swarm = cluster_with(mounting("db", "data"), mounting("ship", "wal", "data"), mounting("other", "wal"))
+    swarm.responsive_nodes.clear()
+    swarm.create_service(backup(stop=True))
+    swarm.settle()
+    report(swarm, swarm.tasks("backup")[0], TaskState.STARTING)
+    swarm.settle()
+    assert [name for name in ("db", "ship", "other") if swarm.running(name)] == ["other"]
 
 
 def test_backup_without_stop_leaves_writers_running() -> None:

@@ -128,6 +128,17 @@ def test_retention_keeps_newest_snapshot_of_each_period() -> None:
     assert [each.time[5:13] for each in repository.snapshots] == expected
 
 
+@pytest.mark.parametrize(
+    ("kind", "days"), [("hourly", 1), ("daily", 365), ("weekly", 364), ("monthly", 365), ("yearly", 365)]
+)
+def test_retention_distinguishes_same_period_of_another_day_or_year(kind: str, days: int) -> None:
+    repository, volume = Repository(), []
+    for _ in range(3):
+        repository.save(volume, f"--keep-{kind}=2")
+        repository.now += days * DAY_S
+    assert len(repository.snapshots) == 2
+
+
 def test_retention_keeps_last_consistent_snapshot() -> None:
     repository, volume = Repository(), []
     good = repository.save(volume)

@@ -1,4 +1,7 @@
-"""Whether ``s3://NAME/PATH`` names a host or a bucket. Neither restic nor a DNS query runs."""
+"""Whether ``s3://NAME/PATH`` names a host or a bucket, and which SFTP servers are trusted.
+
+Neither restic nor a DNS query runs.
+"""
 
 from __future__ import annotations
 
@@ -45,3 +48,11 @@ def test_s3_destination_keeps_its_meaning_when_dns_changes(
 ) -> None:
     assert open_repository(tmp_path, where, variables, is_host=is_host) == f"s3:{expected}/data"
     assert open_repository(tmp_path, where, variables, is_host=not is_host) == f"s3:{expected}/data"
+
+
+@pytest.mark.parametrize(("file", "check"), [(restic.KNOWN_HOSTS, "yes"), ("known_hosts", "accept-new")])
+def test_sftp_destination_verifies_host_key(tmp_path: Path, file: str, check: str) -> None:
+    (tmp_path / file).touch()
+    variables = {CACHE: str(tmp_path), "SWARMBUS_SECRETS_DIR": str(tmp_path)}
+    command = restic.ResticRepository("data", "sftp://127.0.0.1/b", None, variables)._build_command(["backup"])
+    assert {f"UserKnownHostsFile={tmp_path / file}", f"StrictHostKeyChecking={check}"} <= {*command[2].split()}

@@ -19,6 +19,7 @@ from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSel
 from swarmbus.features.volume_backups.core.status import find_recovery
 from swarmbus.features.volume_backups.records import (
     CONSISTENT,
+    KEEP_CURRENT,
     RECOVERY_KEY,
     UNREACHABLE_EXIT_CODE,
     format_consistency_remedy,
@@ -39,6 +40,7 @@ from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.system_services import build_secret_reference
 from tests.support.simulated.convergence import a_service_spec
 from tests.unit.dispatcher.test_issues import issues
+from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, pinned_volume
 from tests.unit.volume_backups.test_backup_state import Cluster, job_spec
 from tests.unit.volume_backups.test_volume_restores import complete, other_nodes, start_restore
@@ -81,6 +83,17 @@ def test_cluster_job_is_stable_and_is_no_user_of_its_volume(swarm):
     assert list_wanted_jobs(swarm.state, DESTINATION) == [job.spec]
     assert not can_mount_volume(job.spec.task, DATA)
     assert find_backup_job([job], DATA) is None
+
+
+def test_volumes_of_same_name_have_separate_cluster_repositories():
+    swarm, node = a_database()
+    add_copies(swarm, node, key=replace(DATA, engine="docker"))
+    pin(swarm, node, "docker/data")
+    tasks = [each.task for each in list_wanted_jobs(swarm.state, DESTINATION)]
+    assert {each.copies.engine: each.container.command[-2] for each in tasks} == {
+        "": "data.node",
+        "docker": "data.docker",
+    }
 
 
 def test_cluster_job_avoids_taken_name():
@@ -134,6 +147,8 @@ def test_settings_of_admin_survive_reconciliation_and_new_destination(swarm, opt
     swarm.update_service(JOB, spec)
     assert (list_wanted_jobs(swarm.state, DESTINATION), spec.mode.schedule.cron) == ([spec], cron)
     [moved] = list_wanted_jobs(swarm.state, replace(DESTINATION, to="s3://host/new/c1"))
+    assert KEEP_CURRENT not in repr(moved.task.container.env)
+    assert ("--still" in moved.task.container.command) is bool(options.stop)
     assert get_job_settings(moved) == replace(get_job_settings(spec), to="s3://host/new/c1")
 
 

@@ -57,12 +57,14 @@ def test_each_volume_gets_own_restic_repository() -> None:
 
 
 def test_retention_parses_days_weeks_months_and_years() -> None:
-    assert parse_retention("7d, 4w,6m,3") == (
+    assert parse_retention("7d, 4w,6m,3,2y,5h") == (
         "--keep-within=1d",
         "--keep-daily=7",
         "--keep-weekly=4",
         "--keep-monthly=6",
         "--keep-last=3",
+        "--keep-yearly=2",
+        "--keep-hourly=5",
     )
     for text in ("0d", "7x", "d"):
         with pytest.raises(InvalidArgument, match="7d,4w,6m"):

@@ -23,7 +23,7 @@ from swarmbus.kit.messages.control import DepartRequest
 from swarmbus.kit.messages.session import ReportVolumes, VolumePin
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.specs import Global, Mount, UpdateConfig
+from swarmbus.kit.model.specs import Global, Mount, Placement, UpdateConfig
 from swarmbus.kit.model.states import MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
@@ -150,6 +150,16 @@ def test_restore_waits_while_state_of_volume_node_is_unknown():
     assert pinned_volume(swarm).node_id == node
     reconnect(swarm, node)
     assert swarm.state.local_volumes[f"{target}//data"].moved_to == node, "the unused result must be an old copy"
+
+
+def test_restore_is_canceled_when_task_uses_copy_on_its_node():
+    swarm, node, target = lost_database()
+    start_restore(swarm, node, target)
+    swarm.create_service(
+        mounting("logs", "data", mode=Global(), placement=Placement(constraints=(f"node.id=={target}",)))
+    )
+    swarm.advance_time(5)
+    assert swarm.state.find_service_by_name("restore") is None
 
 
 def test_wrong_snapshot_is_not_pinned():

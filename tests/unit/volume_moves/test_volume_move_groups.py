@@ -12,9 +12,11 @@ from swarmbus.kit.messages.volumes import VolumeMoveRequest
 from swarmbus.kit.model.specs import (
     Dependency,
     EndpointSpec,
+    Global,
     Mount,
     Placement,
     PortConfig,
+    ReplicatedJob,
     ResourceRequirements,
     Resources,
     VolumeCopy,
@@ -175,3 +177,34 @@ def test_move_plan_rejects_volume_whose_task_runs_on_another_copy():
     swarm.advance_time(5)
     with pytest.raises(FailedPrecondition, match="running on another node"):
         plan(swarm, "n3")
+
+
+def test_move_plan_rejects_destination_whose_copy_is_in_use():
+    swarm = cluster_with(mounting("db", "data"))
+    swarm.create_service(mounting("logs", "data", mode=Global(), placement=Placement(constraints=("node.id==n2",))))
+    swarm.advance_time(5)
+    with pytest.raises(FailedPrecondition, match="logs uses a different volume named data on n2"):
+        plan(swarm, "n2")
+
+
+def test_move_plan_rejects_volume_that_is_moving_or_missing():
+    swarm = cluster_with(mounting("db", "data"))
+    start_final_copy(swarm, "data")
+    with pytest.raises(FailedPrecondition, match="already being moved"):
+        plan(swarm, "n3")
+    swarm = cluster_with(mounting("db", "data", "wal"))
+    del swarm.held["n1"][VolumeKey(engine="", name="wal")]
+    swarm.report_volumes("n1")
+    swarm.settle()
+    with pytest.raises(FailedPrecondition, match="wal is missing"):
+        plan(swarm, "n3")
+
+
+def test_final_copy_waits_for_job_that_writes_to_volume():
+    swarm = cluster_with(mounting("db", "data"), mounting("import", "data", mode=ReplicatedJob()))
+    start_final_copy(swarm, "data")
+    [job] = swarm.tasks("import", where=lambda task: task.desired_state is TaskState.COMPLETE)
+    assert (swarm.running("db"), swarm.tasks("move-data")[0].node_id) == ([], None)
+    swarm.end_task(job, TaskState.COMPLETE)
+    swarm.advance_time(5)
+    assert swarm.tasks("move-data")[0].node_id == "n1"

@@ -10,7 +10,7 @@ import socket
 import stat
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
@@ -239,6 +239,36 @@ def test_receiver_disconnects_sender_with_wrong_secret(target: VolumeReceiver) -
     with pytest.raises(ConnectionError):
         receive_frame(connection.stream)
     connection.close()
+
+
+def test_receiver_rejects_reflected_and_replayed_proofs(target: VolumeReceiver) -> None:
+    earlier = None
+    for _ in range(2):
+        with closing(Connection(target)) as connection:
+            send_frame(connection.stream, Greeting(b"salt"))
+            connection.stream.flush()
+            reply = receive_frame(connection.stream)
+            send_frame(connection.stream, Offer(proof=earlier or reply.proof, version=VERSION))
+            connection.stream.flush()
+            with pytest.raises(ConnectionError):
+                receive_frame(connection.stream)
+        earlier = compute_auth_hmac(SECRET, SENDER, b"salt", reply.salt)
+
+
+def test_sender_rejects_receiver_of_another_move(source: Path, target: VolumeReceiver) -> None:
+    with closing(Connection(target)) as connection, pytest.raises(FailedPrecondition, match="another process"):
+        VolumeSender(str(source), connection.stream).perform_handshake("open barley", is_last=True)
+
+
+def test_volume_that_appears_during_final_pass_is_not_replaced(
+    source: Path, destination: Path, target: VolumeReceiver
+) -> None:
+    with sending(source, target, is_last=True) as sender:
+        (destination / "other").mkdir(parents=True)
+        with pytest.raises(FailedPrecondition, match="was created during the move"):
+            sender.send_pass(is_last=True)
+    target.remove_staging_and_old_copy()
+    assert os.listdir(destination) == ["other"]
 
 
 def test_sender_reveals_no_data_or_secret_to_unauthenticated_peer(tmp_path: Path) -> None:
