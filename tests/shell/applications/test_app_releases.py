@@ -19,7 +19,7 @@ from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, NotFound
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
@@ -244,16 +244,5 @@ def test_promotion_copies_only_build_and_rollback_undoes_it(run: Any) -> None:
             assert (container.env, container.args) == (("SITE=live", "MODE=live"), ("serve",))
         await blog.roll_back()
         assert blog.images() == {"web": "v1", "old": "v1", "cache": "c1"}
-
-    run(test)
-
-
-def test_promotion_rejects_operator_build_for_process_with_host_access(run: Any) -> None:
-    async def test(blog: Blog) -> None:
-        await deploy(blog, process("v1", 0, **HOST_ACCESS))
-        await deploy(blog, process("v2", 0, **{"x-driver": "docker"}), "staging")
-        with pytest.raises(PermissionDenied, match="operators can change its build"):
-            await promote_app(command(blog), "staging", "blog")
-        assert blog.images() == {"web": "v1"}
 
     run(test)

@@ -7,6 +7,7 @@ import asyncio
 import io
 import os
 import platform
+import subprocess
 import sys
 import tarfile
 from collections import defaultdict
@@ -91,13 +92,16 @@ class LocalNode:
         self.steps.append("store")
         return 1, image_id
 
-    def package(self, *commands: str, isolation: str = "confined", **options: Any) -> list[str]:
-        """Build one directory for each command, and return the image IDs."""
+    def package(self, *commands: str, isolation: str = "confined", more: str = "", **options: Any) -> list[str]:
+        """Build one directory for each command, and return the image IDs. ``more`` ends the stack file."""
         text = "services:\n"
         for number, command in enumerate(commands):
-            write_files(self.directory / f"app{number}", {"Procfile": f"build: {command}", "run": "#!/bin/sh"})
+            write_files(
+                self.directory / f"app{number}",
+                {"Procfile": f"build: {command}" if command else "web: ./run", "run": "#!/bin/sh"},
+            )
             text += f"  s{number}: {{x-driver: process, build: app{number}, command: ./run, isolation: {isolation}}}\n"
-        file = parse_stack_files([(str(self.directory / "stack.yaml"), text)], "shop", {}, reader=LOCAL_FILES)
+        file = parse_stack_files([(str(self.directory / "stack.yaml"), text + more)], "shop", {}, reader=LOCAL_FILES)
 
         async def run(admin: Client) -> list[str]:
             await store(admin, is_admin=False, THEME="dark")
@@ -111,6 +115,7 @@ class LocalNode:
                 DeployOptions(**options),
                 logs=defaultdict(BuildLog),
             ) as apps:
+                self.apps = list(apps.values())
                 return [each.program.image_id for each in apps.values()]
 
         return with_client(run)
@@ -147,12 +152,28 @@ def test_node_is_released_before_next_directory_builds(node: LocalNode) -> None:
 
 
 @pytest.mark.parametrize(
-    ("isolation", "value"), [("confined", "dark"), ("none", ""), ("confined, oom_score_adj: -1", "")]
+    ("options", "value", "store"),
+    [
+        ({}, "dark", "shop"),
+        ({"build": "local"}, "", "shop"),
+        ({"isolation": "confined, oom_score_adj: -1"}, "", "shop"),
+        ({"more": "  other: {x-driver: process, build: app0, command: ./run, isolation: none}"}, "", ""),
+    ],
 )
-def test_operator_variable_reaches_only_confined_build(node: LocalNode, isolation: str, value: str) -> None:
-    node.package('echo "theme=$THEME"', isolation=isolation, build="cluster")
-    assert f"    theme={value}" in node.lines
-    assert node.needs.is_trusted == (not value)
+def test_operator_variable_reaches_only_confined_build(node: LocalNode, options: Any, value: str, store: str) -> None:
+    node.package(f'test "$THEME" = "{value}"', **{"build": "cluster", **options})
+    assert [(each.is_trusted, each.stack) for each in node.apps] == [(not value, store)]
+    assert not node.steps or (node.needs.is_trusted, node.needs.is_confined) == (not value, bool(store))
+
+
+@pytest.mark.parametrize("build", ["local", "cluster"])
+def test_declared_secret_files_reach_neither_build_nor_image(node: LocalNode, build: str) -> None:
+    expected = node.package("")
+    app = write_files(node.directory / "app0", {"pw": "a", "settings": "A=1", ".env": "A=1", ".npmrc": "_auth=a"})
+    subprocess.run("git init -q && git add pw settings", shell=True, cwd=app, check=True)
+    more = "  db: {image: db, env_file: app0/settings, secrets: [pw]}\nsecrets: {pw: {file: app0/pw}}"
+    assert node.package("", more=more, build=build) == expected
+    node.package("test ! -e pw -a ! -e settings -a ! -e .env -a -e .npmrc", more=more, build=build)
 
 
 @pytest.mark.parametrize("command", ["echo ERR_OSSL_EVP_UNSUPPORTED; exit 3", "ln -s /etc link", "rm run; touch a"])

@@ -86,6 +86,17 @@ def test_directory_selects_application_only_when_unambiguous(
         swarmctl(command, 2)
 
 
+def test_deploy_does_not_replace_other_application_with_same_name(
+    swarmctl: Swarmctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(clone(tmp_path / "other/shop", "other"))
+    for service, reason in ("web", "is a different application"), ("api", "defines none of them"):
+        Path("stack.yaml").write_text(f"services: {{{service}: {{image: other}}}}")
+        assert reason in swarmctl("deploy --detach --prune --name shop", 1)
+    assert "is a different application" in swarmctl("deploy --rollback", 1)
+    swarmctl("deploy --dry-run --no-resolve-image --name shop --replace")
+
+
 def test_env_defaults_to_directory_and_never_treats_typo_as_variable(swarmctl: Swarmctl) -> None:
     swarmctl("env set --stable=0s A=1 B=2 C=3 D=4")
     swarmctl("env set blog --stable=0s A=blog")

@@ -23,14 +23,18 @@ from swarmbus.features.releases.workflows.rollback import rollback
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
+from swarmbus.kit.model.objects import HeldVolume, LocalVolume
+from swarmbus.kit.model.security.users import KIND_SPEC, UserRole
+from swarmbus.kit.model.states import Availability
+from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import WrittenFiles, read_move
+from swarmbus.kit.state.transaction import create
 from swarmbus.operations.confinement import with_confinement
 from swarmbus.operations.context import Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import server, store, with_client  # noqa: F401
 from tests.shell.applications.test_manifest_deployments import Output, load
+from tests.support.components import user_requests
 from tests.support.fakes.control_server import ControlServer
 from tests.support.fakes.written_files import DATABASE_DIRECTORY, DATABASE_NEXT_TO_CODE, UPLOADS, report_written
 
@@ -109,9 +113,54 @@ def test_unmovable_database_stops_release_until_user_discards_it(
     report_written(monkeypatch, DATABASE_NEXT_TO_CODE if is_movable else DATABASE_DIRECTORY, is_movable=is_movable)
     spec = read_spec()
     assert ({run() for run in REPLACEMENTS.values()}, read_spec()) == ({1}, spec)
+    assert (deploy(STACK.replace("web:", "worker:", 1), "--prune", "--replace"), read_spec()) == (1, spec)
+    Path("stack.yaml").write_text(STACK)
     assert main(["stack", "plan", "-c", "stack.yaml", "--for-dashboard", "shop"]) == 1
     assert deploy(STACK.replace("web:1", "web:2"), "--drop-settings") == 0
     assert main(["env", "set", "--detach", "shop", "DISABLE_DATABASE_COPY=1"]) == 0
+
+
+def test_unmovable_database_stops_rotation_and_scaling_down(
+    server: ControlServer,
+    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+) -> None:
+    text = STACK.replace("deploy:", "secrets: [key], deploy:") + "secrets: {key: {content: %s}}"
+    assert deploy(text % "old") == 0
+    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
+    assert (deploy(text % "new"), [each.spec.data for each in server.state.secrets.values()]) == (1, [b"old"])
+    assert deploy(text.replace("deploy: {", "deploy: {replicas: 0, ") % "old") == 1
+
+
+@pytest.mark.parametrize("volume_node", ["", "alpha", "beta"])
+def test_move_includes_uploads_and_yields_to_earlier_volume(
+    server: ControlServer,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    volume_node: str,
+) -> None:
+    text = STACK.replace("deploy: {", "deploy: {update_config: {failure_action: rollback}, ")
+    assert deploy(text) == 0
+    for node in (each for each in server.state.nodes.values() if each.name == volume_node):
+        held = HeldVolume(engine="docker", name=build_mount("shop", "/app/data").source)
+        server.commit(create(LocalVolume(id="v", node_id=node.id, held=held, kept=True)))
+    report_written(monkeypatch, DATABASE_DIRECTORY, UPLOADS, node=server.node)
+    monkeypatch.setattr(file_moves, "_wait_for_start", started := AsyncMock())
+    assert REPLACEMENTS["env set"]() == (volume_node == "beta")
+    if volume_node == "beta":
+        assert not started.called
+        return
+    moving, spec = started.call_args.args[1].spec, read_spec()
+    move = read_move(moving.task)
+    assert (sorted(move.paths), move.preferred) == (["/app/data", "/app/uploads"], () if volume_node else ("t1",))
+    assert moving.task.placement.constraints == (f"node.id=={server.node}",)
+    assert (moving.update.failure_action, spec.update.failure_action) == ("continue", "rollback")
+
+
+def test_drain_leaves_database_behind_only_with_force(server: ControlServer, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+    assert deploy() == 0
+    report_written(monkeypatch, DATABASE_DIRECTORY, node=server.node)
+    for flags, availability in ((), Availability.ACTIVE), (("--force",), Availability.DRAIN):
+        main(["node", "drain", "--detach", *flags, "alpha"])
+        assert server.state.nodes[server.node].spec.availability is availability
 
 
 def test_remedy_moves_database_next_to_code(
@@ -143,6 +192,9 @@ def test_admin_only_process_gets_no_files_of_operator(
     assert deploy(privileged) == 1
     assert "an operator may have written it" in capsys.readouterr().err
     assert (deploy(privileged, "--drop-settings"), started.called) == (0, False)
+    mixed = privileged + STACK.partition("\n")[2].replace("web:", "worker:", 1)
+    assert (deploy(mixed), deploy(mixed.replace("web:1", "web:2")), started.called) == (0, 1, False)
+    assert "of shop_worker to a volume: an operator may have written it" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("written", ["[DATABASE_URL, A=1]", "{DATABASE_URL: , A: 1}"])
@@ -204,16 +256,37 @@ def test_setup_does_not_approve_host_from_spec_of_operator(
     assert read_variables().unapproved == ({"HOSTS"} if is_confined else set())
 
 
-def test_restore_never_leaves_larger_database_on_other_node(
-    started: AsyncMock, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+@pytest.mark.parametrize(
+    ("written", "node", "mounts", "problem"),
+    [
+        (replace(DATABASE_DIRECTORY, content_bytes=5), "n2", "[]", "which has more data"),
+        (DATABASE_NEXT_TO_CODE, "n1", "[]", "a restart would empty the database"),
+        (UPLOADS, "n1", "[/srv:/srv]", "would get another task's data"),
+        (UPLOADS, "n1", "[]", ""),
+    ],
+)
+def test_restore_neither_loses_data_in_use_nor_trusts_files_of_operator(
+    started: AsyncMock,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: Capture,
+    written: Any,
+    node: str,
+    mounts: str,
+    problem: str,
 ) -> None:
-    report_written(monkeypatch, replace(DATABASE_DIRECTORY, content_bytes=5))
+    assert deploy(STACK.replace("deploy:", f"volumes: {mounts}, deploy:")) == 0
+    with_client(lambda client: client.extensions.create(KIND_SPEC))
+    with_client(lambda client: client.resources.create(user_requests.build_account(user_requests.OPERATOR).spec))
+    report_written(monkeypatch, written)
     service = with_client(lambda client: client.services.get("shop_web"))
     (live,) = asyncio.run(written_files.fetch_files(Mock(), [service]))
     files = replace(live.files, id="t0", paths=(DATABASE_DIRECTORY,), retained_at=1, expires_at=2)
     monkeypatch.setattr(
-        restore, "fetch_files", AsyncMock(return_value=[live._replace(files=files, node=NodeId("n2")), live])
+        restore, "fetch_files", AsyncMock(return_value=[live._replace(files=files, node=NodeId(node)), live])
     )
     monkeypatch.setattr(restore, "_choose_receiver", AsyncMock(return_value=service))
-    assert (main(["app", "files", "restore", "-a", "shop"]), started.called) == (1, False)
-    assert "which has more data" in capsys.readouterr().err
+    assert (main(["app", "files", "restore", "-a", "shop"]), started.called) == (1, not problem)
+    assert (problem or "the node didn't restore") in capsys.readouterr().err
+    if not problem:
+        move = read_move(started.call_args.args[1].spec.task)
+        assert (move.sources, move.preferred) == (("t1", "t0"), ())

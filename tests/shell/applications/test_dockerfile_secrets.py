@@ -13,6 +13,7 @@ import pytest
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cluster_builds.dockerfile import client
 from swarmbus.features.applications.cluster_builds.dockerfile.context_files import scan_context
+from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
 from swarmbus.kit.errors import FailedPrecondition
 from tests.shell.applications.test_app_variables import server  # noqa: F401
 from tests.support.inputs.source_apps import write_files
@@ -56,7 +57,10 @@ def test_dockerfile_gets_only_named_secret_files(
     for command in ("init", "add fixture.pem .env.production .npmrc api/pw.txt"):
         subprocess.run(("git", *command.split()), cwd=app, check=True, capture_output=True)
 
-    def start_job(_: object, needs: object, job: object, root: Path, files: Sequence[str], report: object) -> NoReturn:
+    def start_job(
+        _: object, needs: BuildNeeds, job: object, root: Path, files: Sequence[str], report: object
+    ) -> NoReturn:
+        assert (needs.stack, needs.kind, needs.is_trusted) == ("shop", BuildKind.DOCKERFILE, True)
         listing.write_text("\n".join(files))
         raise FailedPrecondition("the build failed")
 

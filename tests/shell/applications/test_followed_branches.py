@@ -29,6 +29,7 @@ from swarmbus.kit.model.specs import Annotations, EndpointSpec, SecretSpec, Serv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, NodeState, Role, TaskState
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.support.fakes.pki import web_certificate
@@ -156,6 +157,16 @@ def test_operators_cannot_control_follower_or_read_its_secrets(run: Any) -> None
         records = await client.resources.list(Filters(kinds=(FOLLOW_KIND,)))
         listed = await call_method(client, messages.LIST_FOLLOWS, messages.ListFollowsRequest(stack="blog"))
         assert TOKEN not in f"{records[0]}{listed}{service}{network}"
+        assert is_confined(task)
+
+        (job,) = (await report(blog, commit=COMMIT)).jobs
+        await report(blog, messages.FollowerResult(job_id=job.id, error="failed", output="log"))
+        seen = []
+        for user, stack in ("admin", "blog"), ("ana", "blog"), ("viewer", "blog"), ("scoped", ""):
+            with acting_as(user):
+                listed = await call_method(client, messages.LIST_FOLLOWS, messages.ListFollowsRequest(stack=stack))
+            seen.append((len(listed.follows), listed.output, bool(listed.webhook_secret)))
+        assert seen == [(1, "log", True), (1, "log", False), (1, "", False), (0, "", False)]
 
     run(test)
 

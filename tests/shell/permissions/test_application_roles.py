@@ -9,10 +9,12 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import RESERVATIONS, Reservation
 from swarmbus.features.applications.workflows.domains import add_domains, remove_domains, remove_unserved_domains
+from swarmbus.features.applications.workflows.one_off import open_one_off_command
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
@@ -20,15 +22,17 @@ from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_
 from swarmbus.kit.state.transaction import create
 from swarmbus.operations.variables_record import fetch_variables, store_changes
 from tests.shell.applications.test_app_releases import command, deploy, process, read_web, set_mode
-from tests.shell.releases.test_releases import Blog, acting_as, render
+from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
+
+SYSTEM_SECRET = {"secrets": {"backup-key": {"external": True}}}
 
 
 async def deploy_admin_only(blog: Blog, *images: str) -> None:
     await blog.client.secrets.create(SecretSpec(annotations=Annotations(name="backup-key"), data=b"x"))
     for image in images:
         web = process(image, secrets=["backup-key"])
-        await blog.deploy(render({"secrets": {"backup-key": {"external": True}}}, web=web), check_path=None)
+        await blog.deploy(render(SYSTEM_SECRET, web=web), check_path=None)
 
 
 def build_site(image: str) -> dict[str, Any]:
@@ -59,6 +63,55 @@ def test_operator_scales_and_restarts_admin_only_application(run: Any, is_undone
             await blog.roll_back()
         assert await read_web(blog) == ("v2", None, 1)
         assert await blog.outcomes() == [ReleaseState.SUCCEEDED] * 5
+
+    run(test)
+
+
+def test_no_command_gives_unapproved_variable_to_process_with_system_secret(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy_admin_only(blog, "v1", "v2")
+        await deploy(blog, process("v3", secrets=["backup-key"]), "staging", file=SYSTEM_SECRET)
+        await store_changes(blog.client, "blog", VariableChanges(values={"HOOK": "1"}, unapproved=("HOOK",)))
+        for action in (
+            blog.roll_back,
+            lambda: set_mode(blog, "a"),
+            lambda: promote_app(command(blog), "staging", "blog"),
+            open_one_off_command(command(blog).context, "blog", RunCommand(argv=("true",))).__aenter__,
+        ):
+            with pytest.raises(PermissionDenied, match="unlike HOOK"):
+                await action()
+
+    run(test)
+
+
+def test_admins_rollback_does_not_approve_restored_value_of_operator(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        with acting_as("ana"):
+            await set_mode(blog, "a")
+        await set_mode(blog, "b")
+        await blog.roll_back()
+        stored = await fetch_variables(blog.client, "blog")
+        assert (stored.values, stored.unapproved) == ({"MODE": "a"}, {"MODE"})
+
+    run(test)
+
+
+@pytest.mark.parametrize("influence", ["process", "image", "release"])
+def test_promotion_gives_admin_only_process_no_build_that_operator_influenced(run: Any, influence: str) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.client.secrets.create(SecretSpec(annotations=Annotations(name="backup-key"), data=b"x"))
+        keys = {"x-driver": "docker", "secrets": ["backup-key"]}
+        await deploy(blog, process("v1", 0, **keys), "live", file=SYSTEM_SECRET, worker=process("v1", 0, **keys))
+        web = process(
+            f"127.0.0.1:4252/blog/web:2@sha256:{'2' * 64}" if influence == "image" else "v2", 0, **HOST_ACCESS
+        )
+        worker = process("v2", 0, **{"x-driver": "docker"}) if influence == "process" else web
+        for user in "admin", "ana" if influence == "release" else "admin":
+            with acting_as(user):
+                await deploy(blog, web, worker=worker)
+        with pytest.raises(PermissionDenied, match="operators can change its build"):
+            await promote_app(command(blog), "blog", "live")
 
     run(test)
 

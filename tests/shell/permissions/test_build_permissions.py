@@ -267,4 +267,6 @@ def test_operator_can_remove_build_of_own_stack_only() -> None:
 def test_build_is_separated_from_other_nodes() -> None:
     builds = Builds(replace(create_build_node("n2"), status=NodeStatus(addr="10.77.0.2")))
     builds.start(SITE_OPERATOR)
-    assert builds.service.spec.task.driver_options[NODES_OPTION].split() == ["10.77.0.2"]
+    task = builds.service.spec.task
+    assert task.driver_options[NODES_OPTION].split() == ["10.77.0.2"]
+    assert (task.container.isolation, task.placement.constraints) == ("confined", ("node.id==n1",))

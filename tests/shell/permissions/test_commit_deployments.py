@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import os
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import deploy_directory
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.framework.command_context import Context as CommandContext
+from swarmbus.features.applications.cli.push import Push
 from swarmbus.features.applications.git import commit_deploy
 from swarmbus.features.applications.git.checkout import check_out
 from swarmbus.features.applications.git.commit_deploy import CommitSource, check_commit, deploy_commit, is_retryable
@@ -19,6 +24,7 @@ from swarmbus.features.applications.workflows.source.app_source import read_comm
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
+from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables, store_changes
 from swarmbus.spec.stack.file import parse_stack_files
@@ -252,3 +258,35 @@ def test_checkout_has_only_committed_files_and_no_untrusted_link(repository: Rep
 
     assert run_async(list_files(".", is_trusted=True)) == ["link", "web"]
     assert run_async(list_files("web", is_trusted=False)) == ["web"]
+
+
+def test_push_replaces_code_or_drops_data_only_on_request(
+    run: Any, repository: Repository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volumes: dict[str, Any] = {"file": {"volumes": {"data": {}}}, "volumes": ["data:/data"]}
+    monkeypatch.chdir(repository.directory)
+
+    async def test(blog: Blog) -> None:
+        async def push(source: str, *options: str, is_dry_run: bool = False) -> None:
+            context = CommandContext(blog.client, CommandOutput(io.StringIO(), io.StringIO()), SystemClock())
+            started = Push(repository.directory / ".git", "swarmbus", "blog")
+            await started.fetch_advertised_commit(context)
+            given = defaultdict(list, {"push-option": list(options), "dry-run": ["true"] * is_dry_run})
+            assert await started.deploy(context, source, "refs/heads/main", given) == 0
+
+        old = repository.commit(stack(**volumes))
+        await push(repository.commit(stack(image="web:2", **volumes)))
+        for source, reason in (
+            (old, "not a fast-forward"),
+            (repository.commit(stack(environment={"A": "$TOKEN"}, **volumes)), "not set"),
+            (repository.commit(stack(volumes=["./data:/data"])), "path of the repository"),
+            (repository.commit(stack(image="web:3")), "would lose volume blog_data"),
+        ):
+            with pytest.raises(SwarmError, match=reason):
+                await push(source)
+        await push(f"+{old}", is_dry_run=True)
+        assert blog.images() == {"web": "web:2"}
+        await push("HEAD", "drop-settings")
+        assert blog.images() == {"web": "web:3"}
+
+    run(test)

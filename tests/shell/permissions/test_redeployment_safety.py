@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -11,8 +12,6 @@ from msgspec.structs import replace
 
 from swarmbus import Client, Replicated, deploy_directory, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.planning.apply import check_not_rotated
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ObjectDeployStep
 from swarmbus.features.releases.workflows.stack.versions import VERSIONS
 from swarmbus.features.volume_backups.records import KEY as BACKUP_KEY
 from swarmbus.kit.errors import Conflict, ErrorReason, FailedPrecondition, PermissionDenied
@@ -32,6 +31,7 @@ from tests.support.components.user_requests import OPERATOR, build_account
 from tests.support.fakes.control_server import ControlServer
 from tests.support.simulated.convergence import a_node
 from tests.support.virtual_time import run_in_virtual_time
+from tests.support.waiting import eventually
 
 PLANTED, OWN = "ab" * 32, "cd" * 32
 HOST_ACCESS = {"cap_add": ["SYS_ADMIN"]}
@@ -272,14 +272,15 @@ def test_login_services_are_created_after_services_that_protect_them(server: Con
 def test_deployment_fails_if_secret_is_rotated_before_it_is_protected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with run_manager(tmp_path) as manager:
-            client, keys = manager.client, {("secret", "blog_key")}
-            own = await client.secrets.create(SecretSpec(annotations=Annotations(name="blog_key"), data=b"own"))
-            step = ObjectDeployStep(noun="secret", name="blog_key", verb="create")
-            plan = DeploymentPlan(stack="blog", payloads=(step,), versions={own.id: 1})
-            await check_not_rotated(client, plan, keys)
+            client, file = manager.client, {"secrets": {"key": {"content": OWN}}}
+            web = {"image": "a", "x-driver": "fake"}
+            tool = {"image": "a", "secrets": ["key"], "deploy": {"replicas": 0}, **HOST_ACCESS}
+            content = json.dumps({"services": {"tool": tool, "web": web}, **file})
+            deploying = asyncio.create_task(deploy_stack(client, content=content, name="blog", resolve_image="never"))
+            await eventually(lambda: manager.swarm.running("blog_web"))
             await client.secrets.rotate("blog_key", b"planted")
             with pytest.raises(Conflict, match="rotated by another client"):
-                await check_not_rotated(client, plan, keys)
+                await deploying
 
     run_in_virtual_time(scenario())
 

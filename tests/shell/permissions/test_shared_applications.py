@@ -12,14 +12,26 @@ from msgspec.structs import replace
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.features.applications import task_data
+from swarmbus.features.applications.core.sharing import select_database_objects
 from swarmbus.features.applications.workflows import sharing
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, load_stack
 from swarmbus.features.releases.interface.rollout import DeploymentObserver
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from swarmbus.kit.model.objects import HeldVolume, LocalVolume
-from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
+from swarmbus.kit.model.objects import HeldVolume, LocalVolume, Network, Secret, Service
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    FileTarget,
+    NetworkSpec,
+    SecretReference,
+    SecretSpec,
+    ServiceSpec,
+    TaskSpec,
+)
+from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PROGRAM, VariableChanges
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.transaction import create
@@ -28,9 +40,10 @@ from swarmbus.operations.images.push import build_image_store_spec
 from swarmbus.operations.variables_record import fetch_variables, store_changes
 from tests.shell.applications.test_app_releases import deploy as deploy_processes
 from tests.shell.applications.test_app_releases import process
-from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
+from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, acting_as, render, run
 from tests.shell.releases.test_rollback_permissions import with_label
-from tests.shell.releases.test_stack_rollback import deploy, roll_back
+from tests.shell.releases.test_stack_rollback import crash_until_release_ends, deploy, roll_back
+from tests.support.components.user_requests import build_state
 from tests.support.waiting import eventually
 
 __all__ = ["run"]
@@ -97,6 +110,7 @@ def test_leader_finishes_sharing_without_client(run: Any) -> None:
             await share(blog)
         assert await share(blog, wait=False)
         assert await blog.wait_for_outcome() is ReleaseState.SUCCEEDED
+        assert SHARED_LABEL not in repr((*blog.state.secrets.values(), *blog.state.networks.values()))
         await change_as_operator(blog)
         assert not await share(blog)
 
@@ -115,6 +129,13 @@ def test_rollback_after_sharing_restores_earlier_code_confined(run: Any) -> None
         with acting_as("ana"):
             await roll_back(blog, "1")
             assert (blog.images()["web"], is_confined(blog.spec("web").task)) == (name_image(1), True)
+            service, forged = (
+                await blog.client.services.get("blog_web"),
+                with_image(blog.spec("web"), name_image(9), ()),
+            )
+            step = ReleaseStep(verb=PlanAction.LEAVE, name="blog_web", service_id=service.id, old=forged, spec=forged)
+            await blog.client.releases.start(ReleasePlan(stack="blog", steps=(step,), watch_s=0))
+            await blog.wait_for_outcome()
             with pytest.raises(InvalidArgument, match="not an image of your stacks"):
                 await blog.client.services.update("blog_web", lambda spec: with_image(spec, name_image(9), ()))
 
@@ -256,3 +277,36 @@ def test_leader_ignores_sharing_in_operators_release(run: Any) -> None:
         assert (await blog.client.releases.list("blog"))[-1].origin == 0
 
     run(test)
+
+
+def test_failed_sharing_shares_nothing(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, render(web="v1"))
+        web, secret = blog.state.find_service_by_name("blog_web"), blog.state.secrets["Secret"]
+        spec = with_image(web.spec, "v2", ())
+        step = ReleaseStep(verb=PlanAction.UPDATE, name=web.name, service_id=web.id, old=web.spec, spec=spec)
+        plan = ReleasePlan(stack="blog", steps=(step,), watch_s=LONG_S, sharing=Sharing(objects=(secret.id,)))
+        await blog.client.releases.start(plan)
+        await crash_until_release_ends(blog, "v2")
+        assert blog.state.secrets[secret.id] == secret
+
+    run(test)
+
+
+def test_sharing_includes_only_mounted_databases_that_no_other_stack_has() -> None:
+    def build_user(stack: str, *databases: str, mounted: tuple[str, ...] = ()) -> ServiceSpec:
+        uses = tuple(SecretReference(secret_id=x, secret_name=x, target=FileTarget(name=x)) for x in mounted)
+        annotations = Annotations(name=f"{stack}_web", labels={STACK_LABEL: stack})
+        spec = ServiceSpec(annotations=annotations, task=TaskSpec(container=ContainerSpec(secrets=uses)))
+        return ATTACHMENTS.write(spec, tuple(Attachment(noun="database", name=x, prefix=x) for x in databases))
+
+    state, names = [Service(id="shop", spec=build_user("shop", "common"))], ("own", "common", "foreign", "claimed")
+    for name in names:
+        labels = {"swarmbus.database.name": name} | ({STACK_LABEL: "shop"} if name == "foreign" else {})
+        annotations = Annotations(name=name, labels=labels)
+        state += (
+            Secret(id=name, spec=SecretSpec(annotations=annotations)),
+            Network(id=f"{name} network", spec=NetworkSpec(annotations=annotations)),
+        )
+    found = select_database_objects(build_state(*state), "blog", [build_user("blog", *names, mounted=names[:-1])])
+    assert [each.id for each in found] == ["own", "own network"]

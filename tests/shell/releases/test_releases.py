@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus import Client, DeployFailed, deploy_stack
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.images import with_image
+from swarmbus.dispatcher.core.control.backup import plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.applications.workflows.environment import change_variables
@@ -58,7 +59,7 @@ from swarmbus.kit.model.objects import Resource, Task
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import describe_address
 from swarmbus.kit.model.security.users import User, UserRole, encode_user_resource
-from swarmbus.kit.model.specs import Annotations, ServiceSpec
+from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
@@ -243,14 +244,28 @@ def test_rollback_restores_config_but_keeps_current_secret(run: Any) -> None:
 )
 def test_crash_fails_release_with_output(run: Any, action: str, outcome: ReleaseState, version: str) -> None:
     async def test(blog: Blog) -> None:
-        await blog.deploy(render(web="v1", api="v1"))
-        deploying = await blog.start_watched_release(render(web="v2", api="v2"), failure_action=action)
+        await blog.deploy(render(web="v1", api="v1", old="v1"))
+        unused = Annotations(name="blog_unused", labels={STACK_LABEL: "blog"})
+        secret = await blog.client.secrets.create(SecretSpec(annotations=unused, data=b"x"))
+        deploying = await blog.start_watched_release(render(web="v2", api="v2"), failure_action=action, prune=True)
         await blog.crash("api")
         with pytest.raises(DeployFailed) as failure:
             await deploying
         assert "the last words" in "".join((str(failure.value), *getattr(failure.value, "__notes__", ())))
         assert (await blog.outcomes())[-1] is outcome
-        assert blog.images() == {"web": version, "api": version}
+        assert blog.images() == {"web": version, "api": version, "old": "v1"}
+        assert secret.id in blog.state.secrets, "a failed release must not prune"
+
+    run(test)
+
+
+def test_restored_release_does_not_continue(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        (await blog.start_watched_release(render(web="v1"), prune=True)).cancel()
+        record = blog.state.resources[(await blog.client.releases.list("blog"))[0].id]
+        blog.swarm.write(build_remove_op(record))
+        blog.swarm.write(*plan_backup_restore(blog.state, *split_into_batches([(record,)]))[0].ops)
+        assert await blog.outcomes() == [ReleaseState.FAILED]
 
     run(test)
 
@@ -335,6 +350,12 @@ def test_only_users_who_may_deploy_file_can_read_it(run: Any) -> None:
         with acting_as("ana"):
             assert (await blog.client.releases.get("blog", 1)).plan.file == render(web="v1")
             assert (await blog.client.releases.get("blog", 2)).plan.file == ""
+        await blog.client.services.remove("blog_tool")
+        with acting_as("ana"):
+            assert (await blog.client.releases.get("blog", 2)).plan.file == ""
+        await blog.client.services.update("blog_web", lambda _: build_privileged_plan(blog).steps[0].spec)
+        with acting_as("ana"):
+            assert (await blog.client.releases.get("blog", 1)).plan.file == ""
             with pytest.raises(SwarmError, match="blog"):
                 await blog.client.releases.list("shop")
         with acting_as("viewer"):
@@ -345,6 +366,40 @@ def test_only_users_who_may_deploy_file_can_read_it(run: Any) -> None:
                 await blog.client.releases.start(ReleasePlan(stack="blog"))
         records = await blog.client.resources.list(Filters(kinds=(RELEASE_KIND,)))
         assert [each.spec.payload for each in records] == [b"", b""]
+
+    run(test)
+
+
+def test_release_file_is_hidden_when_stack_has_protected_secret(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render({"secrets": {"key": {"content": "a"}}}, web={"image": "v1", "secrets": ["key"]}))
+        user = render(
+            {"secrets": {"blog_key": {"external": True}}}, a={"image": "a", "secrets": ["blog_key"], **HOST_ACCESS}
+        )
+        await blog.client.services.remove("blog_web")
+        await deploy_stack(blog.client, content=user, name="tools", resolve_image="never")
+        with acting_as("ana"):
+            assert (await blog.client.releases.get("blog", 1)).plan.file == ""
+
+    run(test)
+
+
+@pytest.mark.parametrize("author", ["ben", "admin"])
+def test_operator_reads_output_and_errors_only_of_own_release(run: Any, author: str) -> None:
+    async def test(blog: Blog) -> None:
+        with acting_as(author):
+            deploying = await blog.start_watched_release(render(web="v1"))
+            await blog.crash("web")
+            with pytest.raises(DeployFailed):
+                await deploying
+            reply = await blog.client.releases.get("blog", 1)
+            assert reply.errors
+        if author == "admin":
+            await blog.client.users.update(author, role=UserRole.OPERATOR, stacks=("blog",))
+        with acting_as("ana" if author == "ben" else author):
+            assert not (await blog.client.releases.get("blog", 1)).errors
+            with pytest.raises(PermissionDenied, match="another user"):
+                await blog.client.releases.follow(reply.release)
 
     run(test)
 

@@ -24,7 +24,9 @@ from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, UpdateState
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.variables_record import fetch_variables, store_changes
 from tests.shell.releases.test_releases import Blog, acting_as, render, run
 from tests.support.waiting import eventually
 
@@ -144,11 +146,13 @@ def test_stack_rm_leaves_retained_objects_and_those_that_they_use(run: Any) -> N
         )
         await deploy_with_retained_objects(blog)
         assert (await run_command(blog, "service", "update", "-d", "--config-add", "blog_used", "blog_db"))[0] == 0
-        for _ in range(2):
-            with acting_as("ana"):
+        await store_changes(blog.client, "blog", VariableChanges(values={"KEY": "a"}))
+        for user in "ana", "admin":
+            with acting_as(user):
                 code, output = await run_command(blog, "stack", "rm", "blog")
             assert (code, output.splitlines()[-1]) == (0, RETAINED_LINE)
-            assert list_names(blog) - {"default"} == {"db", "db-key", "db-file", "db-net", "used"}
+            assert list_names(blog) - {"default", "swarmbus.env.1"} == {"db", "db-key", "db-file", "db-net", "used"}
+            assert (await fetch_variables(blog.client, "blog")).values == {"KEY": "a"}
         for command in ("ls",), ("ps", "blog"), ("services", "blog"):
             code, output = await run_command(blog, "stack", *command)
             assert code == 0

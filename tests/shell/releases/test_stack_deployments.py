@@ -15,11 +15,11 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.releases.workflows.planning.plan import plan_services
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import HeldVolume, LocalVolume, Service
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, VOLUMES
-from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 from tests.support.running import run_async
 from tests.support.simulated.convergence import a_service_spec
@@ -74,19 +74,68 @@ def test_stack_rm_keeps_volumes_of_preview_environment_whose_expiry_label_was_re
 ) -> None:
     """Other tools leave the expiry record in place, which would otherwise cause the volumes to be removed."""
     file = tmp_path / "stack.yaml"
-    file.write_text("services: {db: {image: 'y:1', volumes: ['data:/data']}}\nvolumes: {data: {}}\n")
-    assert main(["stack", "deploy", "-d", "-c", str(file), "--lives", "3d", "s-2"]) == 0
+    file.write_text("services: {web: {image: x}, db: {image: 'y:1', volumes: ['data:/data']}}\nvolumes: {data: {}}\n")
+    deploy = ["stack", "deploy", "-d", "-c", str(file), "--lives", "3d", "s-2"]
+    assert main(deploy) == 0
     (note,) = served.state.configs.values()
     assert note.spec.annotations.labels[VOLUMES] == "docker/s-2_data"
-    (db,) = services(served).values()
+    db = services(served)["s-2_db"]
     labels = {name: value for name, value in db.spec.annotations.labels.items() if name != EXPIRY_LABEL}
     served.commit(
         build_update_op(replace(db, spec=replace(db.spec, annotations=replace(db.spec.annotations, labels=labels))))
     )
-    capsys.readouterr()
+    assert main(deploy) == 1
+    assert "is permanent" in capsys.readouterr().err
     assert main(["stack", "rm", "s-2"]) == 0
     assert "volume" not in capsys.readouterr().err
     assert not [*served.state.services, *served.state.configs]
+
+
+def test_preview_expires_only_with_its_own_volumes_until_it_becomes_permanent(
+    served: ControlServer, tmp_path: Path
+) -> None:
+    def add_volume(name: str) -> None:
+        served.commit(create(LocalVolume(id=name, node_id=served.node, held=HeldVolume(engine="docker", name=name))))
+
+    (file := tmp_path / "stack.yaml").write_text(
+        "services: {db: {image: y, volumes: [new:/a, old:/b, s_lent:/c]}}\n"
+        "volumes: {new: {}, old: {}, s_lent: {external: true}}\n"
+    )
+    deploy = ["stack", "deploy", "-d", "-c", str(file), "s"]
+    for existing in "s_old", "s_new":
+        add_volume(existing)
+        assert main([*deploy, "--prune", "--ttl=3d"]) == 0
+        (record,) = served.state.configs.values()
+        assert record.spec.annotations.labels[VOLUMES] == "docker/s_new"
+    assert main(deploy) == 0
+    assert not served.state.configs
+    assert EXPIRY_LABEL not in services(served)["s_db"].spec.annotations.labels
+
+
+@pytest.mark.parametrize("command", ["deploy -d --prune -c stack.yaml", "rm"])
+def test_only_prune_and_stack_rm_remove_objects_and_only_those_of_their_stack(
+    served: ControlServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    def list_names() -> list[str]:
+        tables = served.state.services, served.state.secrets, served.state.configs, served.state.networks
+        return sorted(each.name for table in tables for each in table.values())
+
+    monkeypatch.chdir(tmp_path)
+    for stack in "s", "s_2":
+        Path("stack.yaml").write_text(
+            "services: {old: {image: x, secrets: [key], configs: [page], networks: [back]}}\n"
+            "secrets: {key: {content: a}}\nconfigs: {page: {content: a}}\nnetworks: {back: {}}\n"
+        )
+        assert main(["stack", "deploy", "-d", "-c", "stack.yaml", stack]) == 0
+    assert main(["service", "rm", "s_old", "s_2_old"]) == 0
+    Path("stack.yaml").write_text(
+        "services: {web: {x-driver: process, command: a, secrets: [s_key]}}\nsecrets: {s_key: {external: true}}"
+    )
+    unused = list_names()
+    assert main(["stack", "deploy", "-d", "-c", "stack.yaml", "s"]) == 0
+    assert list_names() == [*unused, "s_web"]
+    assert main(["stack", *command.split(), "s"]) == 0
+    assert list_names() == ["s_2_back", "s_2_key", "s_2_page", *(() if command == "rm" else ("s_key", "s_web"))]
 
 
 def test_stack_plan_queries_only_tasks_of_its_own_stack(served: ControlServer, tmp_path: Path, capsys: Text) -> None:

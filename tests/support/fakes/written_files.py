@@ -19,14 +19,16 @@ DATABASE_DIRECTORY = WrittenPath(path="/app/data", is_file=False, has_database=T
 UPLOADS = WrittenPath(path="/app/uploads", is_file=False, content_bytes=1)
 
 
-def report_written(monkeypatch: pytest.MonkeyPatch, *paths: WrittenPath, is_movable: bool = True) -> None:
+def report_written(
+    monkeypatch: pytest.MonkeyPatch, *paths: WrittenPath, is_movable: bool = True, node: str = "n1"
+) -> None:
     """Give each service a running task, ``t1``, that has written these paths."""
 
     async def fetch(_: object, services: Sequence[Service]) -> list[written_files.TaskFiles]:
         task = Mock(desired_state=TaskState.RUNNING, status=Mock(state=TaskState.RUNNING))
         files = (WrittenFiles(id="t1", stack="shop", service_name=each.name, paths=paths) for each in services)
         return [
-            written_files.TaskFiles(x, NodeId("n1"), y, task, is_movable) for x, y in zip(files, services, strict=True)
+            written_files.TaskFiles(x, NodeId(node), y, task, is_movable) for x, y in zip(files, services, strict=True)
         ]
 
     for module in (carried_data, task_data, written_files):

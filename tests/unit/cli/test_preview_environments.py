@@ -70,6 +70,14 @@ def test_preview_is_rejected_when_it_reuses_volume_or_hostname_of_original_stack
     assert f"SITE={COPY}.site.example" in host.hint
 
 
+@pytest.mark.parametrize("kind", ["secrets", "configs", "networks"])
+def test_preview_is_rejected_when_it_defines_object_of_original_stack(kind: str) -> None:
+    content = "" if kind == "networks" else ", content: a"
+    text = f"services: {{web: {{image: x, {kind}: [a]}}}}\n{kind}: {{a: {{name: site_a{content}}}}}"
+    with pytest.raises(InvalidArgument, match="would be the same"):
+        copied(read(COPY, text))
+
+
 def test_preview_is_rejected_when_traefik_label_reuses_host_of_original_stack() -> None:
     text = """
 services:
