@@ -58,6 +58,23 @@ def test_roles_have_their_access_to_present_and_future_tables(server: DatabaseSe
     assert server.query("select lo_create(0) > 0; drop table s.late") == "t"
 
 
+@pytest.mark.parametrize(
+    "role", [Role(access=Access.WRITE, salt="1"), Role(access=Access.READ)], ids=["rotated", "demoted"]
+)
+def test_session_ends_when_its_role_changes(server: DatabaseServer, role: Role) -> None:
+    server.configure(roles=ROLES)
+    writer = fetch_login(server, "write")
+    with ThreadPoolExecutor() as pool:
+        session = pool.submit(server.connect, f"select pg_sleep({scaled(10)})", **writer)
+        wait_until(
+            lambda: server.query_as_superuser("select 1 from pg_stat_activity where wait_event = 'PgSleep'"),
+            "a session",
+        )
+        server.configure(roles={**ROLES, "write": role})
+        assert b"terminating connection" in session.result().stderr
+    assert (b"FATAL" in server.connect("select", **writer).stderr) == bool(role.salt)
+
+
 def test_hidden_objects_stay_hidden_when_upgrade_resets_their_privileges(server: DatabaseServer) -> None:
     server.configure(roles=ROLES)
     server.query("create table salaries (); create schema private create table t ()")

@@ -45,11 +45,13 @@ def test_valkey_allows_application_commands_and_rejects_administration(server: D
         "replicaof no one",
         "acl list",
         "shutdown",
+        "migrate 127.0.0.1 0 absent 0 1",
         "save",
     ):
         result = server.run(*PROGRAM, "sql", *command.split())
         assert result.returncode == 1
         assert b"NOPERM" in result.stderr or b"not allowed" in result.stderr
+    assert f"name=tcp,bind=127.0.0.1,port={server.port}" in send(server, "info")
     assert b"NOAUTH" in server.run(server.runtime / "bin/valkey-cli", "-p", str(server.port), "get", "n").stdout
     assert server.status.facts["version"].startswith("9.")
     assert "supports only postgres" in server.fail_program("import")[1]

@@ -231,7 +231,7 @@ def test_former_archive_is_protected_until_its_history_expires() -> None:
             await run_with_crash(context, EXPIRE_ARCHIVE, REQUEST, at_write=0)
         return [each.args[0] for each in remove.call_args_list]
 
-    assert cluster.run(expire) == []
+    assert cluster.run(expire) == cluster.run(lambda x: expire(x, Period(start=0, end=cluster.now - DAY_S))) == []
     assert cluster.run(lambda context: expire(context, Period(start=0, end=cluster.now))) == [f"node/{REQUEST.volume}"]
 
 

@@ -219,6 +219,8 @@ def test_recovery_restores_no_commit_after_requested_time(
     item = list_items(save(lost), at=uploaded_at + offset_s)["prod"]
     assert item.as_of - uploaded_at == pytest.approx(restored_s)
     assert msgspec.json.decode(item.details)["point"]["is_whole"] is is_whole
+    recover(new := Cluster(), save(lost), item)
+    assert new.origins["prod"].at == (None if is_whole else item.as_of)
 
 
 def test_recovery_follows_promotion_that_only_state_or_only_copy_has(bucket: Bucket) -> None:

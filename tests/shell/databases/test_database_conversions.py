@@ -142,6 +142,8 @@ def test_first_volume_starts_alone_only_when_its_member_was_last_primary(
         cluster.give_lease(slot)
     cluster.store(stopped)
     assert cluster.run(lambda context: availability._has_every_commit(context, stopped)) is expected
+    later = replace(stopped, instance=replace(INSTANCE, generation="2c2c"))
+    assert not cluster.run(lambda context: availability._has_every_commit(context, later))
 
 
 @pytest.mark.parametrize(("stored", "stale"), [(MEMBERS, SINGLE), (SINGLE, MEMBERS)])

@@ -15,7 +15,8 @@ from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_hosts, record_rejoined_hosts
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.records import MEMBER_LABEL, ArchiveOrigin, Database, Engine
+from swarmbus.features.databases.records import MEMBER_LABEL, Database, Origin
+from swarmbus.features.databases.task_contract import Program
 from swarmbus.features.databases.workflows import (
     adoption,
     availability,
@@ -32,15 +33,15 @@ from swarmbus.features.databases.workflows import (
 )
 from swarmbus.features.databases.workflows.management import Settings
 from swarmbus.features.databases.workflows.restore import RestoreRequest
-from swarmbus.features.databases.workflows.restore_sources import RestoreSource
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId, ResourceId
-from swarmbus.kit.model.objects import LocalVolume, get_stack_name
+from swarmbus.kit.model.objects import LocalVolume, Service, get_stack_name
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.stored_operations import OperationScope, StoredOperation
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.kit.state.transaction import create as create_op
@@ -57,11 +58,15 @@ from tests.support.simulated.convergence import MemorySwarm, a_node
 
 Step = Callable[[Context], Awaitable[Any]]
 IMAGE = f"127.0.0.1:4250/swarmbus-runtimes/postgres:1@sha256:{'0' * 64}"
+POSITION, ADMIN = "0/3000060", control.CallerInfo()
 
 
 class Cluster(MemorySwarm):
     def __init__(self, original: Cluster | None = None, nodes: int = 1) -> None:
         super().__init__(0, seed=1 if original is None else 2)
+        self.origins: dict[str, Origin] = {}
+        self.removed: set[str] = set()
+        self.on_events.append(self._record_origins)
         if original is not None:
             self.now = original.now
             stored = original.state.iter_objects_as_creates()
@@ -81,11 +86,19 @@ class Cluster(MemorySwarm):
     def volumes(self) -> set[str]:
         return {key.name for held in self.held.values() for key in held}
 
+    def _record_origins(self, events: list[ObjectChangeEvent]) -> None:
+        services = (each.new for each in events if isinstance(each.new, Service))
+        self.origins |= {each.name: origin for each in services if (origin := definitions.read_origin(each.spec))}
+
     def _remove_volume(self, volume: LocalVolume) -> None:
+        self.removed.add(volume.name)
         self.report_volumes(volume.node_id, self.held[volume.node_id].pop(get_volume_key(volume.held)))
         self.settle()
 
-    def run(self, *steps: Step) -> None:
+    def run(self, *steps: Step, caller: control.CallerInfo = ADMIN) -> Any:
+        """Return the result of the last step. The leader doesn't check the caller's permissions."""
+        results = [None]
+
         async def get_version(*_: object) -> control.VersionReply:
             return control.VersionReply(version="", protocol=0, node_id=NodeId(""), at=self.now)
 
@@ -96,18 +109,18 @@ class Cluster(MemorySwarm):
 
             bus, clock = MemoryBus(MemoryNetwork()), VirtualClock(loop)
             methods = simulated_control.methods_of(self, bus)
-            methods.on_call(control.WHOAMI, AsyncMock(return_value=control.CallerInfo()))
+            methods.on_call(control.WHOAMI, AsyncMock(return_value=caller))
             methods.on_call(control.VERSION, get_version)
             await bus.listen_local(simulated_control.SOCKET, methods)
             tick()
             async with Client(simulated_control.SOCKET, bus=bus, clock=clock) as client:
-                for step in steps:
-                    await step(Context(client, CallbackReporter(None), clock))
+                results.extend([await step(Context(client, CallbackReporter(None), clock)) for step in steps])
             await bus.close()
 
         with patch.object(simulated_control._Leader, "request_volume_removal", self._remove_volume, create=True):
             run_virtual(scenario, horizon_s=600)
         self.advance_time(30)
+        return results[-1]
 
     def crash(self, command: Step, at_write: int, *, cancels: bool = False) -> CrashOutcome:
         outcomes = []
@@ -146,15 +159,13 @@ class Cluster(MemorySwarm):
 
 @pytest.fixture(autouse=True)
 def replace_programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def resolve_fork(_context: Context, source: Database, _name: str) -> RestoreSource:
-        origin = ArchiveOrigin(archive_volume=source.instance.archive_volume)
-        return RestoreSource(engine=Engine.POSTGRES, major_version=17, is_confined=source.is_confined, origin=origin)
+    def run_program(_context: Context, _task: object, argv: tuple[str, ...], _data: bytes = b"") -> bytes:
+        return POSITION.encode() if Program.POSITION in argv else b""
 
-    monkeypatch.setattr(restore, "resolve_fork", resolve_fork)
     monkeypatch.setattr(restore, "read_restored_time", AsyncMock(return_value=1.0))
     monkeypatch.setattr(runtimes, "_upload_runtimes", AsyncMock(return_value=IMAGE))
     monkeypatch.setattr(availability, "_has_every_commit", AsyncMock(return_value=True))
-    monkeypatch.setattr(lifecycle, "run_in_task", AsyncMock(return_value=b""))
+    monkeypatch.setattr(lifecycle, "run_in_task", AsyncMock(side_effect=run_program))
     for name in ("wait_for_archiver", "_wait_for_primary", "find_server_task"):
         monkeypatch.setattr(lifecycle, name, AsyncMock())
 
@@ -224,6 +235,7 @@ def test_operation_is_finished_or_undone_when_runner_dies_at_any_write(case: Cas
         assert outcome.error is None or (cancels and "canceled" in str(outcome.error)), at_write
         assert cluster.describe() in ((case.finished, before) if outcome.error else (case.finished,)), at_write
         assert data <= cluster.volumes or not case.finished, at_write
+        assert case is not CASES["create"] or not cluster.removed, "a server that has run may have accepted writes"
         # A cancellation is rejected from here on, which the other run covers.
         if not outcome.has_crashed or (cancels and outcome.error is None):
             break
@@ -264,6 +276,8 @@ def test_command_finishes_marked_database_that_has_no_operation(command: Step, c
     with patch.object(operations, "wait_until_filled", side_effect=InterruptedError), pytest.raises(InterruptedError):
         cluster.crash(command, 0)
     assert any(each.unfinished for each in cluster.databases.values())
+    if case == "fork":  # Its server may have accepted writes since.
+        assert (cluster.crash(command, 1, cancels=True).has_crashed, cluster.removed) == (True, set())
     cluster.run(command)
     assert cluster.describe().keys() == CASES[case].finished.keys()
 

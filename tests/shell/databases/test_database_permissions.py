@@ -153,10 +153,11 @@ def test_admin_does_not_continue_fork_that_operator_marked() -> None:
         cluster.run(lambda context: restore.fork_database(context, RestoreRequest(source="source", name="prod")))
 
 
-def test_copy_is_confined_when_source_is_but_tags_are_not() -> None:
-    copy = RestoreSource(engine=Engine.POSTGRES, major_version=18, is_confined=False)
+@pytest.mark.parametrize("source", [CONFINED, PROD, None], ids=["confined", "unconfined", "removed"])
+def test_copy_is_confined_when_source_or_tags_are(source: Database | None) -> None:
+    copy = RestoreSource(engine=Engine.POSTGRES, major_version=18, is_confined=source is not CONFINED)
     request = RestoreRequest(source="prod", name="copy")
-    assert Cluster().run(lambda context: restore._plan(context, request, FORK, CONFINED, copy)).is_confined
+    assert Cluster().run(lambda context: restore._plan(context, request, FORK, source, copy)).is_confined
 
 
 def test_ttl_of_operator_is_rejected_outside_stack() -> None:

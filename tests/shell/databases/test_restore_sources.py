@@ -108,9 +108,10 @@ def test_restore_needs_choice_before_promotion_by_earlier_release() -> None:
 
 
 def test_remote_restore_downloads_one_base_backup_of_removed_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    store_copies(monkeypatch, FULL)
-    patterns = resolve(SHOP, at=250.0).download.patterns
-    assert [each for each in patterns if "base" in each] == [f"server/base/{BASES[1].id}"]
+    store_copies(monkeypatch, FULL, tags=replace(TAGS, is_confined=True))
+    found = resolve(SHOP, at=250.0)
+    assert [each for each in found.download.patterns if "base" in each] == [f"server/base/{BASES[1].id}"]
+    assert found.is_confined
 
 
 def test_former_archive_that_outlived_its_copy_is_only_offered(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,11 +23,12 @@ from swarmbus.features.databases.core.member_volumes import (
     Step,
     Volume,
 )
+from swarmbus.features.databases.programs.member import cloning
 from swarmbus.features.databases.programs.member.plugin.launcher import PATRONI_VERSION
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
 from swarmbus.features.databases.task_contract import ServerSettings, Standby
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted
 
 A, B, C = records.MEMBER_NAMES
 SETTINGS = ServerSettings(
@@ -111,10 +115,21 @@ def test_only_copy_is_unmarked_data_or_seed() -> None:
     assert found == [UNMARKED, SEED, interrupted]
 
 
-def test_copy_is_deleted_before_clone_only_when_two_others_exist() -> None:
-    assert volumes.find_space_for_clone(10, 10, 0, has_two_other_copies=False) is Space.ENOUGH
-    assert volumes.find_space_for_clone(10, 5, 5, has_two_other_copies=True) is Space.AFTER_DELETING
-    assert volumes.find_space_for_clone(10, 5, 5, has_two_other_copies=False) is Space.TOO_LITTLE
+@pytest.mark.parametrize(
+    "doubt", [{}, {"is_sole_voter_current": False}, {"leader": "other"}, {"voters": ["own"]}], ids=str
+)
+def test_copy_is_deleted_before_clone_only_when_two_others_exist(tmp_path: Path, doubt: dict[str, object]) -> None:
+    task = Mock(volume=tmp_path, data=tmp_path / "postgres", measure_disk=lambda: Mock(free_bytes=5))
+    task.name = "own"
+    task.data.mkdir()
+    (task.data / "table").write_text("12345")
+    record = MemberRecord(
+        **{"leader": cloning.get_member_name(1), "voters": ["other"], "is_sole_voter_current": True, **doubt}
+    )
+    with suppress(ResourceExhausted):
+        cloning._free_space(task, Mock(record=record, reply=Mock(holder_slot=1)), 10)
+    assert task.data.exists() == bool(doubt)
+    assert volumes.find_space_for_clone(10, 10, 0, has_two_other_copies=True) is Space.ENOUGH
     assert volumes.find_space_for_clone(10, 5, 4, has_two_other_copies=True) is Space.TOO_LITTLE
 
 

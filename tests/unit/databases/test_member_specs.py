@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.member_config import MemberIdentity, build_patroni_config
 from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.records import DEFINITION_LABEL, Database, EmptyOrigin, Engine
-from swarmbus.features.databases.task_contract import MEMBER_PASSWORD_FILE, SETTINGS_VARIABLE, ServerSettings
+from swarmbus.features.databases.task_contract import ARCHIVER_PASSWORD_FILE, SETTINGS_VARIABLE, ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId
@@ -58,6 +61,7 @@ def test_member_spec_has_its_definition(database: Database) -> None:
     assert definitions.parse_database(spec) == database
     assert spec.mode == Replicated(replicas=0 if database.is_stopped else 3)
     assert (spec.update.parallelism, spec.update.failure_action) == (1, FailureAction.PAUSE)
+    assert spec.task.placement.max_replicas == 1
 
 
 def test_each_slot_mounts_its_member_volume() -> None:
@@ -83,9 +87,29 @@ def test_member_addresses_are_ports_of_their_slots() -> None:
     assert [each.host for each in read_settings(build_spec(CONFINED)).members] == [f"shop_db.{x}" for x in (1, 2, 3)]
 
 
-def test_archiver_has_no_member_password_and_waits_for_no_member() -> None:
-    spec = specs.build_archiver_spec(CONFINED, build_references(CONFINED))
-    assert MEMBER_PASSWORD_FILE not in {each.target.name for each in spec.task.container.secrets}
+@pytest.mark.parametrize("is_public", [False, True])
+def test_only_port_of_public_database_is_open_to_other_hosts(is_public: bool) -> None:
+    ports = build_spec(replace(ROOTLESS, is_public=is_public)).endpoint.ports
+    assert [x.published_port for x in ports if x.ingress.addresses != ("127.0.0.1",)] == [ROOTLESS.port] * is_public
+
+
+def test_patroni_needs_passwords_and_listens_on_loopback_without_network() -> None:
+    identity = MemberIdentity(slot=1, port=1, api_port=2, password="secret", verifier="hash")
+    config = build_patroni_config(read_settings(build_spec(ROOTLESS)), identity, Mock(), {"min_wal_size": "80MB"})
+    api, postgres = config["restapi"], config["postgresql"]
+    assert (postgres["listen"], api["listen"], api["authentication"]["password"]) == (
+        "127.0.0.1:1",
+        "127.0.0.1:2",
+        "secret",
+    )
+    assert {each.split()[-1] for each in postgres["pg_hba"] if each.startswith("host")} == {"scram-sha-256"}
+    assert "archiver" in config["swarmbus"]["dynamic"]["slots"]
+
+
+def test_archiver_has_own_password_and_settings_of_database_and_waits_for_no_member() -> None:
+    spec = specs.build_archiver_spec(replace(CONFINED, history_days=30), build_references(CONFINED))
+    assert [each.target.name for each in spec.task.container.secrets] == [ARCHIVER_PASSWORD_FILE]
+    assert (spec.task.container.isolation, '"history_days":30' in spec.task.container.env[0]) == ("confined", True)
     assert not spec.depends_on
 
 

@@ -1,0 +1,105 @@
+"""Tests which databases a deployment, a rollback, and an attachment give to services, in virtual time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.records import Engine
+from swarmbus.features.databases.workflows.stack_plan import plan_deployment, plan_rollback
+from swarmbus.features.releases.interface.planning import StackState
+from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.specs import Annotations, ServiceSpec
+from swarmbus.operations.variables_record import AppVariables
+from tests.shell.databases.test_database_guards import (
+    ADMIN,
+    COPY,
+    OPERATOR,
+    PROD,
+    PROMOTE,
+    REMOTE,
+    SHOP,
+    build_cluster,
+    define,
+    to_step,
+)
+from tests.shell.databases.test_database_operations import Step
+from tests.shell.databases.test_database_operations import replace_programs as replace_programs
+from tests.unit.databases.test_database_stack_keys import parse
+
+NATIVE = "x-driver: process, command: a"
+WEB = f"web: {{{NATIVE}}}"
+FILE = f"web: {{{NATIVE}, depends_on: [db]}}, db: {{x-database: {{engine: postgres, public: true}}}}"
+STACK = StackState("shop", {}, AppVariables())
+APPROVED = AppVariables(values={"@database/prod/MAIN/": ""})
+UNAPPROVED = replace(APPROVED, unapproved=frozenset(APPROVED.values))
+
+
+def plan(text: str = FILE, **state: Any) -> Step:
+    return lambda context: plan_deployment(context, parse(text), STACK._replace(**state))
+
+
+def roll_back(**state: Any) -> Step:
+    return lambda context: plan_rollback(context, parse(WEB).services, STACK._replace(**state))
+
+
+def list_passwords(spec: ServiceSpec) -> set[str]:
+    return {each.secret_name.removesuffix("-password") for each in spec.task.container.secrets}
+
+
+REJECTIONS = {
+    "does not belong to stack shop": (replace(SHOP, stack=""), plan(), ADMIN),
+    "never gets the permanent": (SHOP, plan(is_preview=True), ADMIN),
+    "engine cannot change": (define("shop_db", Engine.VALKEY, remote_backup=REMOTE), plan(), ADMIN),
+    "has the database shop_old": (define("shop_old"), plan(), ADMIN),
+    "would replace the service": (PROD, plan(specs={"shop_pg": parse("pg: {image: postgres}").services[0]}), ADMIN),
+    "only an admin can change": (SHOP, plan(), OPERATOR),
+    "prod can be attached only if an admin": (PROD, plan(WEB, variables=UNAPPROVED), ADMIN),
+    "shop_prod can be attached only if an admin": (PROD, plan(WEB, is_preview=True, inherited=UNAPPROVED), ADMIN),
+    "only if an admin requested": (PROD, roll_back(variables=UNAPPROVED), ADMIN),
+}
+
+
+@pytest.mark.parametrize("reason", REJECTIONS)
+def test_plan_is_rejected_when_it_would_hide_data_or_give_access(reason: str) -> None:
+    database, step, caller = REJECTIONS[reason]
+    with pytest.raises(SwarmError, match=reason):
+        build_cluster(database).run(step, caller=caller)
+
+
+@pytest.mark.parametrize("field", ["inherited", "variables"])
+def test_preview_gets_only_private_databases_that_expire_with_it(field: str) -> None:
+    text = f"{FILE}, job: {{{NATIVE}, isolation: confined, networks: [default]}}"
+    planned = build_cluster(PROD).run(plan(text, is_preview=True, **{field: APPROVED}))
+    assert {x.annotations.name: list_passwords(x) for x in planned.services} == {
+        "shop_web": {"shop_db", "shop_prod"},
+        "shop_job": {"shop_prod"},
+    }
+    databases = [definitions.parse_database(each) for each in planned.objects if isinstance(each, ServiceSpec)]
+    assert [(x.is_preview, x.is_public, x.is_confined) for x in databases] == [(True, False, True)] * 2
+    assert planned.volumes == tuple(f"node/{each.instance.data_volume}" for each in databases)
+
+
+def test_rollback_keeps_database_that_earlier_release_lacked() -> None:
+    cluster = build_cluster(SHOP)
+    (current,) = cluster.run(plan()).services
+    assert list_passwords(*cluster.run(roll_back(specs={"shop_web": current}))) == {"shop_db"}
+
+
+def test_password_reaches_only_named_service_until_it_is_detached() -> None:
+    def list_clients() -> list[set[str]]:
+        return [list_passwords(cluster.service(name).spec) for name in ("shop_web", "shop_job", "plain")]
+
+    cluster, specs = build_cluster(PROD, COPY), parse(f"{WEB}, job: {{{NATIVE}}}").services
+    for each in (*specs, replace(specs[0], annotations=Annotations(name="plain"))):
+        cluster.create_service(each)
+    cluster.run(*(to_step(f"attach {x} {app}") for x in ("prod", "copy") for app in ("shop_web", "plain")))
+    assert list_clients() == [{"prod", "copy"}, set(), {"prod", "copy"}]
+    for command, reason in ((PROMOTE, "stop working for"), ("rm copy --confirm copy", "attached to")):
+        with pytest.raises(FailedPrecondition, match=f"{reason} .*plain"):
+            cluster.run(to_step(command))
+    cluster.run(to_step("detach prod shop"), to_step("detach copy plain"))
+    assert list_clients() == [{"copy"}, set(), {"prod"}]
