@@ -121,8 +121,8 @@ def test_unmovable_database_stops_release_until_user_discards_it(
 
 
 def test_unmovable_database_stops_rotation_and_scaling_down(
-    server: ControlServer,
-    monkeypatch: pytest.MonkeyPatch,  # noqa: F811
+    server: ControlServer,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     text = STACK.replace("deploy:", "secrets: [key], deploy:") + "secrets: {key: {content: %s}}"
     assert deploy(text % "old") == 0
