@@ -42,7 +42,7 @@ class OverlaySetup:
     """Two hosts with tasks on overlay networks.
 
     ``web`` and ``near`` are on the first host. ``far`` is on the second, whose link has a smaller MTU. ``isolated`` is
-    on a separate network. ``alone`` is on the first host and has no engine.
+    on a separate, internal network. ``alone`` is on the first host and has no engine.
     """
 
     def __init__(self, machines: Machines) -> None:
@@ -113,7 +113,7 @@ class SharedSetup:
     def get(self) -> OverlaySetup:
         if self._swarm is None or self._swarm.is_unusable:
             self.close()
-            networks = (network(1, has_ipv6=True), network(2))
+            networks = (network(1, has_ipv6=True), replace(network(2), internal=True))
             machines = self._stack.enter_context(Machines(2, networks, mtus={1: LINK_MTU_BYTES}))
             machines.switch(encrypted=self._encrypted)
             self._swarm = OverlaySetup(machines)
@@ -124,7 +124,7 @@ class SharedSetup:
         self._stack.close()
 
 
-@pytest.fixture(scope="module", params=["encrypted", "plain"])
+@pytest.fixture(scope="module", params=["encrypted", pytest.param("plain", marks=pytest.mark.slow)])
 def shared(request: pytest.FixtureRequest) -> Iterator[SharedSetup]:
     if reason := missing():
         pytest.skip(reason)
@@ -164,6 +164,7 @@ def test_tasks_reach_each_other_and_themselves(setup: OverlaySetup, prefix: str)
     assert probe(setup.web, f"{prefix}2") == f"{prefix}10", "a task must reach itself by virtual IP"
 
 
+@pytest.mark.ci
 def test_encryption_follows_cluster_setting_and_connections_survive_change(setup: OverlaySetup) -> None:
     machines, is_over = setup.machines, threading.Event()
     one, pauses = machines.machines[0], []
@@ -213,6 +214,7 @@ def test_native_process_task_reaches_other_tasks_over_overlay(setup: OverlaySetu
         probe(setup.alone, f"{prefix}99")
 
 
+@pytest.mark.ci
 def test_native_process_task_is_reachable_from_node_and_reaches_external_networks(setup: OverlaySetup) -> None:
     one, two = setup.machines.machines
     assert probe(one.space, "10.0.1.13") == "10.0.1.13", "the gateway must be able to reach the task"
@@ -274,6 +276,7 @@ def test_address_of_exited_task_rejects_connections_until_reused(setup: OverlayS
         assert probe(setup.web, address) == address
 
 
+@pytest.mark.ci
 def test_gateway_reaches_only_published_ports_of_other_node(setup: OverlaySetup) -> None:
     one, two = setup.machines.machines
     assert probe(one.kernel.netns, two.row.room, port=2000) == "10.0.1.12"
@@ -292,6 +295,7 @@ def test_gateway_reaches_only_published_ports_of_other_node(setup: OverlaySetup)
             sock.connect(("10.0.1.12", 80))  # the task's own address, with the gateway as the source
 
 
+@pytest.mark.ci
 def test_only_gateways_can_connect_to_ports_forwarded_into_overlay_network(setup: OverlaySetup) -> None:
     """Neither a task nor the host can connect, although the host's packets reach the overlay namespace."""
     one, two = setup.machines.machines
@@ -334,12 +338,31 @@ def test_gateway_source_address_cannot_be_spoofed(setup: OverlaySetup) -> None:
     assert two.row.room in call(two.kernel.netns, two.row.room)
 
 
-def test_task_cannot_reach_tasks_on_network_that_it_is_not_attached_to(setup: OverlaySetup) -> None:
-    for address in ("10.0.1.11", "10.0.1.12", "10.0.1.4"):
-        with pytest.raises(OSError, match=r"timed out|refused|unreachable"):
-            probe(setup.isolated, address, timeout_s=BLOCKED_TIMEOUT_S)
+@pytest.mark.ci
+def test_packets_do_not_cross_networks_even_with_route(setup: OverlaySetup) -> None:
+    """Each sender gets a route and sends a datagram, so that neither a missing route nor a lost reply hides a leak."""
+    one, two = setup.machines.machines
+    with pytest.raises(OSError, match="Network is unreachable"):
+        probe(setup.lone, one.addr, timeout_s=BLOCKED_TIMEOUT_S)
+    paths = {
+        "to another network": (setup.isolated, "10.0.2.254", setup.near, "10.0.1.11"),
+        "to another network on another node": (setup.isolated, "10.0.2.254", setup.far, "10.0.1.12"),
+        "to another network through the host": (setup.web, "10.0.1.1", setup.isolated, "10.0.2.10"),
+        "out of an internal network": (setup.lone, "10.0.2.254", one.space, one.addr),
+        "from another host": (two.space, one.addr, setup.alone, "10.0.1.13"),
+    }
+    with contextlib.ExitStack() as stack:
+        receivers = {}
+        for name, (source, router, target, address) in paths.items():
+            receiver = stack.enter_context(opened(target, socket.SOCK_DGRAM, address, 0))
+            receivers[receiver] = name
+            subprocess.run(["ip", "-n", source, "route", "add", address, "via", router], check=True)
+            stack.callback(subprocess.run, ["ip", "-n", source, "route", "del", address], check=True)
+            stack.enter_context(opened(source, socket.SOCK_DGRAM, "0.0.0.0", 0)).sendto(b"x", receiver.getsockname())
+        assert [receivers[each] for each in select.select(receivers, [], [], BLOCKED_TIMEOUT_S)[0]] == []
 
 
+@pytest.mark.ci
 def test_source_address_of_remote_task_cannot_be_spoofed(setup: OverlaySetup) -> None:
     """A datagram needs no reply, so a spoofed source would work.
 
@@ -363,6 +386,7 @@ def test_source_address_of_remote_task_cannot_be_spoofed(setup: OverlaySetup) ->
             assert receiver.recv(9) == b"true"
 
 
+@pytest.mark.ci
 def test_source_address_of_started_local_task_cannot_be_spoofed(setup: OverlaySetup) -> None:
     """Both tasks are on one bridge, so only the bridge port distinguishes them."""
     machines = setup.machines

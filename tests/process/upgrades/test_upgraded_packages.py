@@ -109,11 +109,11 @@ def test_previous_release_is_kept_when_new_package_has_missing_dependency(machin
     assert [path.name for path in machine.install_dir.parent.iterdir()] == ["swarmbus"]
 
 
+@pytest.mark.ci
 def test_upgrade_runs_as_owner_of_installation_when_owner_is_not_root() -> None:
     """Otherwise, anyone with access to a node's user could make root run any executable."""
-    assert (
-        remote_upgrade.run_as_user([UNPRIVILEGED_UID, UNPRIVILEGED_UID], "id", "-u").stdout == f"{UNPRIVILEGED_UID}\n"
-    )
+    ids = remote_upgrade.run_as_user([UNPRIVILEGED_UID, UNPRIVILEGED_UID], "sh", "-c", "id -u; id -G", extra_groups=[0])
+    assert ids.stdout.split() == [str(UNPRIVILEGED_UID)] * 2
     with tempfile.TemporaryDirectory() as install_dir:
         os.chown(install_dir, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
         subprocess.run([sys.executable, "-c", CHANGE, install_dir], env=clean_environment(), check=True)

@@ -22,8 +22,11 @@ from swarmbus import VERSION, BlockingClient, service_spec
 from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework import local_nodes
+from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.framework.runner import print_cluster_notice
+from swarmbus.cli.subcommands import port_forward
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import PermissionDenied
@@ -47,7 +50,7 @@ from swarmbus.kit.state.transaction import create as creation
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 from tests.support.hosts.file_ownership import needs_root
 from tests.support.paths import ROOT
-from tests.support.waiting import scaled
+from tests.support.waiting import eventually, scaled
 
 Text = pytest.CaptureFixture[str]
 RUN = ["--driver", "process", "--", "python3", "-m", "http.server", "{{.Task.Port}}"]
@@ -644,7 +647,7 @@ def test_support_bundle_has_diagnostics_but_no_secrets(
     file = tmp_path / "bundle.tar.gz"
     capsys.readouterr()
     assert main(["support-bundle", str(file)]) == 0
-    assert capsys.readouterr().out == f"{file}\n"
+    assert (capsys.readouterr().out, file.stat().st_mode & 0o777) == (f"{file}\n", 0o600)
     with tarfile.open(file) as tar:
         texts = {name: tar.extractfile(name).read().decode() for name in tar.getnames()}  # type: ignore[union-attr]
     assert {"nodes", "services", "tasks", "cluster"} <= {Path(name).stem for name in texts}
@@ -898,3 +901,20 @@ def test_job_flags_set_completions_and_concurrency(served: ControlServer) -> Non
     assert main(["service", "create", "--name", "x", "-d", *args, "redis:7"]) == 0
     assert only_service(served).spec.mode == ReplicatedJob(max_concurrent=3, total_completions=9)
     assert main(["service", "create", "--name", "y", "-d", "--max-concurrent", "3", "redis:7"]) == CommandExitCode.USAGE
+
+
+def test_port_forward_listens_only_on_loopback_by_default(served: ControlServer) -> None:
+    (command,), parser, out = port_forward.COMMANDS, CommandParser("port-forward", ""), io.StringIO()
+    command.arguments(parser)
+
+    async def scenario() -> None:
+        async with Client() as client:
+            context = Context(client=client, output=CommandOutput(out=out, err=out))
+            forwarding = asyncio.create_task(command.run(context, parser.read(["web", "0:80"])))
+            await eventually(out.getvalue)
+            forwarding.cancel()
+            await asyncio.wait([forwarding])
+
+    assert create() == 0
+    asyncio.run(scenario())
+    assert out.getvalue().startswith("127.0.0.1:")

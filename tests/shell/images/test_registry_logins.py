@@ -7,11 +7,13 @@ import io
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.agent.core.worker import AssignmentTracker
+from swarmbus.cli.subcommands.registry import COMMANDS
 from swarmbus.cli.swarmctl import main
 from swarmbus.dispatcher.core.permissions.logins import OPERATOR_LOGINS_MAX, list_lookup_logins
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, PermissionDenied, SwarmError
@@ -30,6 +32,7 @@ from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.security.stored_logins import (
     build_login_secret,
     decode_auth,
+    encode_auth,
     get_image_registry,
     parse_registry,
 )
@@ -40,6 +43,8 @@ from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, buil
 from tests.support.fakes.control_server import ServedSocket
 from tests.support.fakes.registry import credentials
 from tests.support.running import run_async
+from tests.support.simulated.convergence import MemorySwarm
+from tests.support.simulated.simulated_control import client_of
 from tests.support.waiting import eventually
 
 HOST = "reg.example:5000"
@@ -246,3 +251,15 @@ def test_login_command_explains_error_without_showing_password(
 def test_login_command_rejects_empty_server(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["registry", "login", "-u", "ann", "-p", "hush", ""]) != 0
     assert "SERVER is empty" in capsys.readouterr().err
+
+
+def test_logout_command_removes_only_login_of_its_stack() -> None:
+    async def scenario() -> None:
+        async with client_of(MemorySwarm(1)) as client:
+            for stack in ("", "shop"):
+                await client.registries.store(HOST, encode_auth(HOST, {"username": "a", "password": "b"}), stack=stack)
+            logout = next(each for each in COMMANDS if each.name == "logout")
+            await logout.run(Mock(client=client), Mock(server=HOST, stack="shop"))
+            assert [each.stack for each in await client.registries.list()] == [""]
+
+    run_async(scenario())

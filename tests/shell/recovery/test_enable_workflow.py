@@ -115,6 +115,10 @@ def test_lost_kit_and_lost_key_restore_each_other(tmp_path: Path) -> None:
     session.kit.unlink()
     session.enable(None)
     assert (read_kit(session.kit), first.credentials) == (first, KIT.credentials)
+    with pytest.raises(SwarmError, match="the recovery kit would not open"):
+        run_async(session.client.secrets.remove(MASTER_KEY_SECRET))
+    with pytest.raises(SwarmError, match="the recovery kit would not open"):
+        run_async(session.client.secrets.rotate(MASTER_KEY_SECRET, b"other"))
     run_async(enable.disable_backups(session))
     run_async(session.client.secrets.remove(MASTER_KEY_SECRET))
     session.enable("s3://host/new")

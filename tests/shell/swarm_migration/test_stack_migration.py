@@ -30,7 +30,7 @@ from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Mount, Placement
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.model.workloads.constraints import STANDBY
+from swarmbus.kit.model.workloads.constraints import STANDBY, has_returned
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
@@ -459,6 +459,7 @@ def test_rollback_fails_while_restored_service_crashes(both: Clusters, monkeypat
         assert not both.run(*ROLLBACK, "--stable=100ms")
         assert "in Docker Swarm: non-zero exit (3)" in both.output
         assert "the tasks of shop_db did not keep running" in both.output
+        assert not has_returned(both.swarm.service("shop_db").spec), "its node must still be protected"
     monkeypatch.undo()
     assert both.run(*APPLY), both.output
 

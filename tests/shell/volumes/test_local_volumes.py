@@ -106,3 +106,22 @@ def test_concurrent_drains_cannot_break_stateful_service_quorum(tmp_path: Path) 
             assert [type(each) for each in results] == [control.NodeReply, FailedPrecondition]
 
     run_async(scenario())
+
+
+def test_pending_removal_stops_when_its_copy_is_pinned(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with house(tmp_path) as swarm:
+            await wait_for_leader(swarm)
+            agents = [await swarm.start_agent(name) for name in ("n1", "n2")]
+            for agent in agents:
+                await report_volumes(agent, DATA)
+            await eventually(lambda: len(swarm.store.state.local_volumes) == 2)
+            request = volumes.RemoveLocalVolumeRequest(name="data", node="n2", unless_pinned=True)
+            removing = asyncio.create_task(swarm.call(volumes.REMOVE_LOCAL_VOLUME, request))
+            await eventually(lambda: volumes_to_delete(agents[1]))
+            await swarm.call(volumes.KEEP_VOLUME, volumes.KeepVolumeRequest(name="data", node="n2"))
+            with pytest.raises(FailedPrecondition, match="is now pinned"):
+                await removing
+            assert volumes_to_delete(agents[0]) == []
+
+    run_async(scenario())

@@ -15,9 +15,12 @@ from msgspec.structs import replace
 
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
+from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
+from swarmbus.kit.messages.volumes import REMOVE_LOCAL_VOLUME, KeepVolumeRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, build_local_volume_id, get_volume_key
+from swarmbus.kit.model.storage.volumes import AccessMode
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.fakes.control_server import ServedSocket
 
@@ -116,9 +119,25 @@ def test_volume_rm_requires_confirmation(served: ServedSocket, capsys: Text, mon
         assert prompt.startswith("Remove data from beta (3GiB, created ")
         assert "used by db.1)? This cannot be undone [y/N]" in prompt
         assert served.server.state.local_volumes
+        add(served, "alpha", "data")
+        server, pin = served.server, KeepVolumeRequest(name="data", node="alpha")
+        server.before[REMOVE_LOCAL_VOLUME.name] = lambda: server.commit(*pin_volume(server.state, pin)[0].ops)
         user.write(b"yes\n")
-        run_cli(capsys, "volume", "rm", "--on", "beta", "data")
-        assert not served.server.state.local_volumes
+        assert "is now pinned" in run_cli(capsys, "volume", "rm", "--on", "alpha", "data", code=CommandExitCode.FAILED)
+        user.write(b"yes\n")
+        run_cli(capsys, "volume", "rm", "--on", "alpha", "data")
+        assert [each.node_id for each in server.state.local_volumes.values()] == [nodes(served)["beta"]]
+
+
+def test_volume_commands_discard_data_only_with_force(served: ServedSocket, capsys: Text) -> None:
+    add(served, "beta", "data", pinned=True)
+    assert "use --force" in run_cli(capsys, "volume", "pin", "data", "alpha", code=CommandExitCode.FAILED)
+    run_cli(capsys, "volume", "create", "--driver", "nas", "films")
+    run_cli(capsys, "volume", "rm", "films")
+    [volume] = served.server.state.volumes.values()
+    assert (volume.pending_delete, volume.spec.access_mode) == (True, AccessMode())
+    run_cli(capsys, "volume", "rm", "--force", "films")
+    assert not served.server.state.volumes
 
 
 def test_volume_rm_requires_force_without_terminal(

@@ -60,6 +60,7 @@ def test_directory_tree_round_trips_through_archive(tmp_path: Path) -> None:
         ("a/../../out", tarfile.REGTYPE, b"x"),
         ("a/link", tarfile.SYMTYPE, b"/etc/passwd"),
         ("a/link", tarfile.SYMTYPE, b"../../outside"),
+        ("a/link", tarfile.LNKTYPE, b"../outside"),
         ("a/device", tarfile.CHRTYPE, b""),
     ],
 )
@@ -102,6 +103,10 @@ def test_extraction_does_not_follow_existing_link(tmp_path: Path) -> None:
     (destination / "notes").symlink_to(theirs)
     with pytest.raises(OSError, match="notes"):
         unpack(archive(("notes", tarfile.REGTYPE, b"x")), destination)
+    (destination / "up").symlink_to(tmp_path)
+    for source in (b"notes", b"up/theirs"):
+        with pytest.raises(OSError, match=r"'(copy|up)'"):
+            unpack(archive(("copy", tarfile.LNKTYPE, source), ("copy", tarfile.REGTYPE, b"x")), destination)
     assert theirs.read_text() == "as it was"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -35,3 +36,18 @@ def test_script_that_archive_omits_is_not_damage(tmp_path: Path, monkeypatch: py
     assert remote_repair.find_damage(tmp_path) == f"{tmp_path}/module.py is missing"
     (tmp_path / "module.py").touch()
     assert remote_repair.find_damage(tmp_path) == ""
+
+
+def test_failed_join_keeps_token_private_and_restores_guards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("TOKEN", "SETTINGS", "NODE_RECORD"):
+        monkeypatch.setattr(remote_install, name, tmp_path / name)
+    monkeypatch.setattr(remote_install, "is_root", lambda: True)
+    for name in ("systemctl", "journalctl"):
+        (tmp_path / name).touch(0o755)
+        (tmp_path / name).write_text(f"#!/bin/sh\n{shutil.which('stat')} -c %a {remote_install.TOKEN} >&2; exit 1")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / remote_install.LEFT_MARKER).touch()
+    before = set(tmp_path.iterdir())
+    with pytest.raises(SystemExit, match=r"^600$"):
+        remote_install.start_with_systemd("supervisor", tmp_path, {}, "token")
+    assert set(tmp_path.iterdir()) == before

@@ -36,7 +36,14 @@ def test_secret_and_config_flags_become_file_references() -> None:
     (secret,), (config,) = spec.task.container.secrets, spec.task.container.configs
     assert (secret.secret_id, secret.secret_name, secret.target) == ("id-token", "token", FileTarget(name="token"))
     assert (config.config_id, config.target) == ("id-motd", FileTarget(name="/etc/motd", uid="5", mode=0o400))
-    assert updated(spec, "--secret-rm", "token").task.container.secrets == ()
+
+
+def test_removal_flags_remove_only_named_entries() -> None:
+    mounts = [f"--mount=type=volume,source=data,target=/{each}" for each in "ab"]
+    spec = created(*mounts, "--secret=token", "--config=motd", "--env=A=1", "--env=B=2")
+    left = updated(spec, "--mount-rm=/a", "--secret-rm=token", "--config-rm=motd", "--env-rm=A").task.container
+    assert (left.mounts, left.secrets, left.configs, left.env) == (spec.task.container.mounts[1:], (), (), ("B=2",))
+    assert updated(spec, "--env-add=A=3").task.container.mounts == spec.task.container.mounts
 
 
 @pytest.mark.parametrize("value", ["unknown", "target=x", "source=token,colour=red", "source=token,mode=9"])

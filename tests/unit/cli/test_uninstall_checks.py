@@ -12,7 +12,7 @@ import pytest
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.subcommands.uninstall import COMMANDS
-from swarmbus.operations.provision import remote_uninstall
+from swarmbus.operations.provision import remote_repair, remote_uninstall
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.upgrade.discovery import LocalNode
 from tests.support.running import run_async
@@ -34,9 +34,44 @@ def isolate_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(remote_uninstall, name, value)
 
 
-def check_rejected(text: str) -> None:
+def check_rejected(text: str, **flags: object) -> None:
+    request = {"state_dir": None, "volumes": False, "force": False, "destroy_cluster": False}
     with pytest.raises(SystemExit, match=text):
-        remote_uninstall.uninstall({"state_dir": None, "volumes": False})
+        remote_uninstall.uninstall(request | flags)
+
+
+@pytest.mark.parametrize(
+    ("role", "managers", "flags", "text"),
+    [
+        ("worker", ["other"], {"destroy_cluster": True, "volumes": True}, "nothing was uninstalled: .*/state$"),
+        ("worker", [], {"force": True}, "nothing was uninstalled: .* --force$"),
+        ("manager", ["self", "other"], {"destroy_cluster": True}, "nothing was uninstalled: .*/state$"),
+        ("manager", ["self", "other"], {"force": True}, "could lose its quorum"),
+        ("manager", ["self"], {"force": True}, "confirm with --destroy-cluster"),
+        ("manager", ["self"], {"destroy_cluster": True}, "nothing was uninstalled: .* --force$"),
+    ],
+)
+def test_node_is_kept_until_it_has_left_and_is_forced_only_on_request(
+    tmp_path: Path, role: str, managers: list[str], flags: dict[str, bool], text: str
+) -> None:
+    state, programs = tmp_path / "state", tmp_path / "home" / "bin"
+    for directory in (state / "certificates", programs):
+        directory.mkdir(parents=True)
+    (state / "certificates" / "swarm-node.crt").touch()
+    (state / "state.json").write_bytes(msgspec.json.encode({"managers": [{"node_id": each} for each in managers]}))
+    check_rejected("contains a node, but swarmbus is not installed")
+    (programs / "supervisor").touch()
+    # This Python prints the node's identity. Its `supervisor leave` fails, with its arguments as the error.
+    (programs / "python3").touch(0o755)
+    (programs / "python3").write_text(f'#!/bin/sh\necho self swarm-{role}; echo "$*" >&2; [ "$2" = -c ]')
+    check_rejected(text, **flags)
+
+
+def test_state_directory_inside_installation_is_kept(tmp_path: Path) -> None:
+    state = tmp_path / "home" / "lib" / "state"
+    state.mkdir(parents=True)
+    check_rejected("which would be deleted", state_dir=str(state))
+    assert "among the files to replace" in remote_repair.find_repair_blocker(tmp_path / "home", state)
 
 
 def test_unit_that_runs_another_installation_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,8 +95,11 @@ def test_mount_inside_installation_is_kept(tmp_path: Path, monkeypatch: pytest.M
     check_rejected("my data is a mount point")
 
 
-def test_uninstall_of_cluster_warns_about_standby_services(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uninstall_keeps_directory_of_user_and_warns_about_standby_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    removed: list[Path] = []
+
     def run_step(_: RemoteHost, verb: str, response_type: type[object], **request: object) -> object:
+        assert not request["force"]
         return msgspec.convert(remote_uninstall.uninstall(request), response_type)
 
     replacements = {
@@ -71,7 +109,7 @@ def test_uninstall_of_cluster_warns_about_standby_services(monkeypatch: pytest.M
         "is_root": lambda: False,
         "remove_unit": lambda: None,
         "remove_profile": lambda: None,
-        "remove_path": lambda _: None,
+        "remove_path": removed.append,
         "run_and_get_output": lambda *command: "shop_db\nshop_web" if "docker" in command else "",
     }
     for name, value in replacements.items():
@@ -79,8 +117,9 @@ def test_uninstall_of_cluster_warns_about_standby_services(monkeypatch: pytest.M
     monkeypatch.setattr(Path, "rmdir", lambda _: None)
     monkeypatch.setattr(RemoteHost, "run_step", run_step)
     flags, text = (
-        Namespace(machine="", local=True, state_dir=None, destroy_cluster=True, force=False, volumes=False),
+        Namespace(machine="", local=True, state_dir=None, destroy_cluster=True, force=False, volumes=True),
         StringIO(),
     )
     run_async(COMMANDS[0].run(Mock(output=CommandOutput(text, text)), flags))
     assert "still stopped in Docker Swarm: shop_db, shop_web\n" in text.getvalue()
+    assert "worker" not in {each.name for each in removed}, "a directory without a lock file isn't a node's"

@@ -148,6 +148,9 @@ def test_lease_of_lost_holder_must_expire(loss: str) -> None:
     elif loss == "deleted":
         swarm.write(build_remove_op(swarm.first))
     swarm.advance_time(1)
+    if loss == "orphaned":
+        with pytest.raises(FailedPrecondition, match="is orphaned"):
+            swarm.send(swarm.first, ACQUIRE)
     swarm.wait(DURATION_S)
     assert not swarm.send(swarm.second, ACQUIRE).is_done
     swarm.wait(1)

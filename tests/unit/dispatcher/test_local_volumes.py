@@ -20,7 +20,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, VolumeKey
-from tests.support.simulated.convergence import MemorySwarm
+from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, active_tasks, drain, pinned_volume, with_volume
 
 
@@ -178,6 +178,22 @@ def test_volume_can_be_removed_when_its_task_is_pending_but_not_when_it_is_runni
     assert is_removable(swarm.state, volume_to_remove(swarm.state, request))
 
 
+@pytest.mark.parametrize("change", ["is starting", "is stopping", "has an earlier spec"])
+def test_volume_cannot_be_removed_while_its_task_changes(change: str) -> None:
+    swarm, node = a_database()
+    if change == "is starting":
+        swarm.scale("db", 0)
+        swarm.advance_time(60)
+    swarm.responsive_nodes.clear()
+    spec = (
+        a_service_spec("db") if change == "has an earlier spec" else with_volume(replicas=int(change == "is starting"))
+    )
+    swarm.update_service("db", spec)
+    swarm.advance_time(5)
+    with pytest.raises(FailedPrecondition, match=r"is used by db\.1"):
+        volume_to_remove(swarm.state, RemoveLocalVolumeRequest(name="data", node=node))
+
+
 def test_removing_volume_on_down_node_requires_force_and_reschedules_its_tasks() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
@@ -266,6 +282,21 @@ def test_removing_node_with_last_copy_requires_force_and_reschedules_service() -
     swarm.write(*remove_node(swarm.state, forced, None, swarm.now).ops)
     swarm.advance_time(60)
     assert len(swarm.running("db")) == 1
+
+
+def test_unused_volume_keeps_its_node_and_is_not_replaced_by_other_copy() -> None:
+    swarm, node = a_database()
+    add_copies(swarm, next(each for each in swarm.state.nodes if each != node))
+    swarm.remove_service("db")
+    swarm.advance_time(60)
+    swarm.lose_node(node)
+    with pytest.raises(FailedPrecondition, match="has the last copy of data"):
+        remove_node(swarm.state, RemoveNodeRequest(node_id=node), None, swarm.now)
+    swarm.write(*remove_node(swarm.state, RemoveNodeRequest(node_id=node, force=True), None, swarm.now).ops)
+    swarm.advance_time(60)
+    swarm.create_service(with_volume())
+    swarm.advance_time(60)
+    assert "has an old copy" in active_tasks(swarm)[0].status.message
 
 
 def test_node_with_only_unpinned_volumes_can_be_removed_without_force() -> None:

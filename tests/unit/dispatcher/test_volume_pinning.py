@@ -5,8 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from swarmbus.dispatcher.core.control_loops import apply_volume_report
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
+from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
@@ -16,13 +18,14 @@ from swarmbus.kit.model.specs import (
     Placement,
     ReplicatedJob,
     Resources,
+    RestartPolicy,
     ServiceSpec,
     TaskSpec,
     UpdateConfig,
 )
-from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
+from swarmbus.kit.model.states import Availability, MountType, NodeState, RestartCondition, TaskState, UpdateOrder
 from swarmbus.kit.model.status.legacy_text import get_update_reason
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
+from swarmbus.kit.model.storage.local_volumes import DOCKER, PIN_LABEL, HeldVolume, VolumeKey
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import ConflictReason, TxConflict, TxResult, build_remove_op
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
@@ -382,6 +385,35 @@ def test_volume_of_rejected_task_is_not_pinned() -> None:
         drain(swarm, node, activate=True)
     drain(swarm, "n1")
     assert len(swarm.running("db")) == 1
+
+
+def test_volume_with_data_stays_pinned_when_its_only_task_is_rejected() -> None:
+    swarm, node = a_database()
+    swarm.remove_service("db")
+    swarm.advance_time(60)
+    swarm.behavior = lambda task: TaskState.REJECTED
+    swarm.create_service(with_volume(restart=RestartPolicy(condition=RestartCondition.NONE)))
+    swarm.advance_time(5)
+    assert pinned_volume(swarm).node_id == node
+
+
+@pytest.mark.parametrize("delay", ["report", "engine"])
+def test_new_task_starts_on_existing_copy_although_its_node_is_late(delay: str) -> None:
+    swarm, node = MemorySwarm(2), NodeId("n2")
+    swarm.settle()
+    swarm.held[node] = {DATA: HeldVolume(name="data", made_at=1.0)}
+    if delay == "report":
+        swarm.lose_node(node)
+        swarm.set_node_state(node, NodeState.READY)
+    else:
+        for engines, held in ((("",), tuple(swarm.held[node].values())), ((DOCKER,), ())):
+            apply_volume_report(swarm.planning, node, ReportVolumes(session_id="", engines=engines, volumes=held))
+            swarm.settle()
+    swarm.create_service(with_volume())
+    swarm.advance_time(5)
+    swarm.responsive_nodes.add(node)
+    swarm.advance_time(5)
+    assert [task.node_id for task in swarm.tasks("db")] == [node]
 
 
 def test_no_volume_is_pinned_until_every_node_has_reported_its_volumes() -> None:

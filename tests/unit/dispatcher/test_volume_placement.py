@@ -5,13 +5,17 @@ changes.
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from swarmbus.dispatcher.core.allocator import volume_driver_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import with_node_unpublished
 from swarmbus.dispatcher.core.control.volumes import remove_volume
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId, VolumeId
 from swarmbus.kit.model.objects import Task, Volume
+from swarmbus.kit.model.paused_activities import may_have_original_data, with_all_paused
+from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Mount, TaskSpec, UpdateConfig
 from swarmbus.kit.model.states import MountType, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.volumes import (
@@ -210,3 +214,19 @@ def test_single_node_volume_attaches_only_after_previous_node_detaches() -> None
     assert step() == steps.Detach(task.node_id)
     swarm.write(build_update_op(steps.mark_volume_detached(swarm.state.volumes[name], task.node_id)))
     assert step() == steps.Attach(NodeId(str(moved.node_id)))
+
+
+@pytest.mark.parametrize("source", ["DATA", "id-data", "group:db"])
+@pytest.mark.parametrize("force", [False, True])
+def test_volume_of_retained_service_cannot_be_removed(source: str, force: bool) -> None:
+    swarm = make_cluster(1, make_volume("data", group="db"))
+    spec = a_service_spec(replicas=0, task=spec_with_mounts(source))
+    swarm.create_service(_replace(spec, annotations=Annotations(name="db", labels={RETAINED_LABEL: "true"})))
+    with pytest.raises(FailedPrecondition, match="the retained service db mounts it"):
+        remove_volume(swarm.state, VolumeId("id-data"), force=force)
+
+
+def test_removal_that_outlasts_rehearsal_keeps_storage() -> None:
+    swarm = make_cluster(1, make_volume("data"))
+    swarm.write(build_update_op(_replace(swarm.state.cluster, spec=with_all_paused(swarm.state.cluster.spec))))
+    assert may_have_original_data(None, remove_volume(swarm.state, VolumeId("id-data"), force=False).obj)

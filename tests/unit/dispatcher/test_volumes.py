@@ -15,6 +15,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.session import Assignments
 from swarmbus.kit.model.ids import NodeId, SecretId, VolumeId, build_spec_version_id
 from swarmbus.kit.model.objects import Node, Secret, SpecVersion, Task, Volume
+from swarmbus.kit.model.security.stored_logins import build_login_secret_name
 from swarmbus.kit.model.specs import Annotations, DriverConfig, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volumes import (
@@ -72,6 +73,13 @@ def test_volume_creation_is_idempotent_and_reports_all_validation_errors() -> No
         create_volume(state, wrong, "", "fresh")
     paths = [problem.path for problem in caught.value.problems]
     assert paths == ["annotations.name", "driver.name", "capacity.required_bytes"]
+
+
+def test_volume_cannot_pass_registry_login_to_its_driver() -> None:
+    login = SecretSpec(annotations=Annotations(name=build_login_secret_name("reg.example", "")))
+    state = stored(Secret(id=SecretId("login"), spec=login))
+    with pytest.raises(InvalidArgument, match="which no driver can read"):
+        create_volume(state, _replace(SPEC, secrets=(VolumeSecret(key="a", secret_id=SecretId("login")),)), "", "new")
 
 
 def test_volume_update_changes_only_labels_and_availability() -> None:

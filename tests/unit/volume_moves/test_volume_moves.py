@@ -104,6 +104,10 @@ def test_final_volume_copy_starts_after_task_stops_and_task_restarts_after_copy(
     [after] = active_tasks(swarm)
     assert after.node_id is None
     assert after.status.message == f"waiting for its volume data, which is being moved to node {target}"
+    with pytest.raises(FailedPrecondition, match="is being moved"):
+        pin(swarm, target, force=True)
+    with pytest.raises(FailedPrecondition, match="is being moved"):
+        abandon_volume(swarm.state, RemoveLocalVolumeRequest(name="data", node=node, force=True), swarm.now)
     report(swarm, copy_task(swarm), TaskState.COMPLETE)
     assert (pinned_volume(swarm).node_id, pinned_volume(swarm).move) == (target, None)
     resume_agents(swarm)
