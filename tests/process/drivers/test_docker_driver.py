@@ -31,23 +31,18 @@ from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.port_locator import PortLocator
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.session import RegistryAuth
-from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId
-from swarmbus.kit.model.objects import Config, Network, Secret
+from swarmbus.kit.model.ids import NetworkId, NodeId
+from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import (
     Annotations,
-    ConfigReference,
-    ConfigSpec,
     ContainerSpec,
     DriverConfig,
-    FileTarget,
     HealthCheck,
     IpamConfig,
     Mount,
     NetworkSpec,
     PortConfig,
     Resources,
-    SecretReference,
-    SecretSpec,
     TaskSpec,
 )
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode, TaskState
@@ -125,22 +120,6 @@ def test_container_configuration_matches_spec(engine: DockerEngine, tmp_path: Pa
     run_async(scenario())
 
 
-def test_task_is_not_mistaken_for_standalone_container_because_of_image_label(
-    engine: DockerEngine, tmp_path: Path
-) -> None:
-    engine.derive_image("labeled:latest", f"LABEL swarmbus.guest.id={task_id(7)}")
-
-    async def scenario() -> None:
-        async with node_on(engine, tmp_path) as node:
-            await prepare_and_start(await node.task("sleep 1000", ContainerSpec(image="labeled:latest")))
-            (found,) = [each async for each in node.driver.recover()]
-            assert found.task_id == task_id(1)
-            await node.driver.discard(found)
-            assert [each async for each in node.driver.recover()] == []
-
-    run_async(scenario())
-
-
 def test_container_from_image_of_finished_task_is_not_killed(engine: DockerEngine, tmp_path: Path) -> None:
     def get_state(name: str) -> str:
         return engine.cli("inspect", "-f", "{{.State.Status}}", name)
@@ -159,27 +138,6 @@ def test_container_from_image_of_finished_task_is_not_killed(engine: DockerEngin
             engine.cli("start", original)
             await eventually(lambda: get_state(original) == "exited")
             assert get_state(copy) == "running"
-
-    run_async(scenario())
-
-
-def test_secret_and_config_files_are_removed_with_task(engine: DockerEngine, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with node_on(engine, tmp_path) as node:
-            container = ContainerSpec(
-                secrets=(SecretReference(secret_id=SecretId("s"), secret_name="s", target=FileTarget(name="key")),),
-                configs=(
-                    ConfigReference(config_id=ConfigId("c"), config_name="c", target=FileTarget(name="app.conf")),
-                ),
-            )
-            secret = Secret(id=SecretId("s"), spec=SecretSpec(annotations=Annotations(name="s"), data=b"hush"))
-            config = Config(id=ConfigId("c"), spec=ConfigSpec(annotations=Annotations(name="c"), data=b"loud"))
-            controller = await node.task(
-                "cat /run/secrets/key; echo; cat /app.conf; echo", container, secrets=(secret,), configs=(config,)
-            )
-            assert await node.output(controller) == ["hush", "loud"]
-            await controller.remove()
-            assert not [path for path in tmp_path.rglob("*") if path.name in {"key", "app.conf"}]
 
     run_async(scenario())
 
@@ -335,23 +293,6 @@ def test_start_failure_reports_engine_error(engine: DockerEngine, tmp_path: Path
             )
             with pytest.raises(Rejected, match="does not exist"):
                 await bad_mount.prepare()
-
-    run_async(scenario())
-
-
-def test_unrelated_container_with_task_name_is_not_touched(engine: DockerEngine, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with node_on(engine, tmp_path) as node:
-            controller = await node.task("true")
-            name = f"s{node.node_id[:6]}.1.{task_id(1)}"
-            engine.cli("create", "--network=none", f"--name={name}", IMAGE)
-            try:
-                with pytest.raises(Rejected, match="is in use"):
-                    await controller.prepare()
-                await controller.remove()
-                assert engine.cli("inspect", "--format={{.State.Status}}", name) == "created"
-            finally:
-                engine.cli("rm", "-f", name)
 
     run_async(scenario())
 

@@ -1,4 +1,4 @@
-"""Tests which named volumes of a real Docker engine are reported to the leader, and their removal at its request."""
+"""Tests which volumes, containers, and files of a real Docker engine a node reports, retains, and removes."""
 
 from __future__ import annotations
 
@@ -6,12 +6,28 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from swarmbus.agent.drivers.api import Failed, Rejected
+from swarmbus.agent.drivers.task_files import TaskFileStore
+from swarmbus.agent.shell.written_files.keeper import keep_files
+from swarmbus.agent.shell.written_files.store import RetainedFileStore
 from swarmbus.kit.messages.session import SessionMessage
 from swarmbus.kit.model.ids import SessionId
-from swarmbus.kit.model.specs import ContainerSpec, Mount, TaskSpec
+from swarmbus.kit.model.objects import Secret
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    FileTarget,
+    Mount,
+    SecretReference,
+    SecretSpec,
+    TaskSpec,
+)
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from tests.shell.applications.test_retained_files import RECORD
+from tests.support.components.docker_node import lines_of, node_on
 from tests.support.fakes.scripted_dispatcher import ScriptedDispatcher, make_spec, make_task, one_agent, task_id
 from tests.support.running import run_async
 from tests.support.third_party.docker_engine import IMAGE, DockerEngine, docker_engine, missing
@@ -67,5 +83,50 @@ def test_agent_reports_named_docker_volumes_and_can_remove_one_used_by_exited_co
             await eventually(
                 lambda: any(engine_volume_names(report.removed) == ["by-hand"] for report in dispatcher.held)
             )
+
+    run_async(scenario())
+
+
+def test_driver_removes_only_containers_of_its_own_tasks(engine: DockerEngine, tmp_path: Path) -> None:
+    mounts = (Mount(type=MountType.VOLUME, source="shared", target="/data"),)
+    container = ContainerSpec(mounts=mounts, labels={"swarmbus.guest.id": task_id(7)})
+
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node, node_on(engine, tmp_path) as other:
+            await other.output(await other.task("true", container))
+            assert [each.task_id async for each in other.driver.recover()] == [task_id(1)]
+            assert [each async for each in node.driver.recover()] == []
+            with pytest.raises(Failed, match="in use"):
+                await node.driver.remove_volume("shared")
+            await other.driver.remove_volume("shared")
+
+            engine.cli("create", "--network=none", "--name", name := f"s{node.node_id[:6]}.1.{task_id(1)}", IMAGE)
+            controller = await node.task("true")
+            with pytest.raises(Rejected, match="is in use"):
+                await controller.prepare()
+            await controller.remove()
+            engine.cli("container", "rm", name)
+
+    run_async(scenario())
+
+
+def test_next_container_gets_files_of_exited_one_but_not_its_secrets(engine: DockerEngine, tmp_path: Path) -> None:
+    secret = Secret(id="s", spec=SecretSpec(annotations=Annotations(name="s"), data=b"hush\n"))
+    use = SecretReference(secret_id="s", secret_name="s", target=FileTarget(name="/srv/key"))
+    container = ContainerSpec(secrets=(use,), mounts=(Mount(type=MountType.VOLUME, target="/unnamed"),))
+    store, secrets = RetainedFileStore(tmp_path), TaskFileStore.of(tmp_path).get_task_directory(task_id(1))
+
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node:
+            old = await node.task("echo a >/srv/a; echo b >/unnamed/b; cat /srv/key", container, secrets=(secret,))
+            assert (await node.output(old), secrets.exists()) == (["hush"], False)
+            await keep_files(store, replace(RECORD, files=replace(RECORD.files, id="old")), make_spec(), old)
+            assert not secrets.exists()
+            new = await node.task("cat /srv/* /unnamed/*")
+            await new.prepare()
+            assert await new.import_files(store.locate("old"), [x.path for x in store.records["old"].files.paths])
+            await new.start()
+            await new.wait()
+            assert await lines_of(new) == ["a", "b"]
 
     run_async(scenario())

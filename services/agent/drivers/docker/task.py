@@ -486,13 +486,31 @@ class DockerController:
         changes = await self._engine.list_changes(container.id)
         anonymous = (*(container.config.volumes or ()), *(each.target for each in self._bundle.container.mounts))
         exports = select_exports(files, changes, [each.rstrip("/") for each in (*paths, *anonymous)])
-        for path in exports:
-            with suppress(NotFound):
-                await self._engine.read_archive(container.id, path, partial(extract_archive, files, changes, path))
+        with ExitStack() as placeholders:
+            self._create_missing_mount_sources(placeholders)
+            for path in exports:
+                with suppress(NotFound):
+                    await self._engine.read_archive(container.id, path, partial(extract_archive, files, changes, path))
         # The copy lacks the other files of the image's directories, which may be code.
         shipped = {path for path, is_new in changes.items() if not is_new and not is_covered(path, exports)}
         shipped |= {parent for parent in map(posixpath.dirname, exports) if not changes.get(parent)}
         return replace(files, code_directories=files.code_directories | shipped, is_copy=True)
+
+    def _create_missing_mount_sources(self, cleanup: ExitStack) -> None:
+        """Put empty files in the place of the secrets, configs, and socket that were deleted when the task exited.
+
+        The engine mounts them to read a stopped container. If one is missing, it reports every path as not found.
+        """
+        task_id, container = self._bundle.id, self._bundle.container
+        if not self._files.get_task_directory(task_id).exists():
+            # The count comes from the spec, because the bundle of a restarted agent may lack the payloads.
+            names = (*map(str, range(len(container.secrets) + len(container.configs))), "resolv.conf")
+            empty = Payload(kind=PayloadKind.CONFIG, target=FileTarget(name="empty"), data=b"", sensitive=False)
+            cleanup.callback(self._files.remove, task_id)
+            self._files.write(task_id, (TaskFile(name, empty, b"") for name in names), None)
+        if self._bundle.task_socket and not self._files.get_socket_directory(task_id).exists():
+            cleanup.callback(self._files.remove_socket, task_id)
+            self._files.listen_on_socket(task_id).close()
 
     async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
         container = await self._find_container()
