@@ -50,6 +50,7 @@ def test_missing_executable_exits_with_127_and_logs_error() -> None:
     run(work)
 
 
+@pytest.mark.ci
 def test_task_does_not_inherit_taskd_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SWARMBUS_TOKEN", "not for tasks")
 
@@ -464,6 +465,7 @@ def test_disconnected_readers_of_idle_log_are_released() -> None:
     run(work)
 
 
+@pytest.mark.ci
 def test_socket_and_task_files_are_accessible_only_to_owner() -> None:
     async def work(harness: TaskdHarness) -> None:
         await harness.client.start(harness.shell("private", FOREVER))

@@ -141,6 +141,7 @@ async def oci_node(state_dir: Path, image: Path) -> AsyncIterator[OciNode]:
     assert str(state_dir) not in Path("/proc/self/mounts").read_text()
 
 
+@pytest.mark.ci
 def test_container_configuration_matches_spec(tmp_path: Path, image: Path) -> None:
     async def scenario() -> None:
         async with oci_node(tmp_path, image) as node:
@@ -197,12 +198,14 @@ def test_container_configuration_matches_spec(tmp_path: Path, image: Path) -> No
             assert (files, device, sysctl, pid) == ("77", "/dev/nothing", "1", "1")
             assert int(caps.split()[1], 16) == 0
             points = {line.split()[1]: line.split() for line in mounts}
-            assert points["/given"][3].startswith("ro")
+            assert {points[path][3][:2] for path in ("/given", "/run/secrets/key", "/proc/sys", "/sys")} == {"ro"}
+            assert points.keys() & {"/proc/kcore", "/proc/timer_list", "/sys/firmware"}, "these must be masked"
             assert points["/scratch"][0] == "tmpfs"
 
     run_async(scenario())
 
 
+@pytest.mark.ci
 def test_container_writes_are_private_and_removed_with_task(tmp_path: Path, image: Path) -> None:
     async def scenario() -> None:
         async with oci_node(tmp_path, image) as node:
@@ -244,6 +247,7 @@ def test_new_volume_gets_owner_of_image_path_or_container_user(
     run_async(scenario())
 
 
+@pytest.mark.ci
 def test_named_volume_persists_and_anonymous_volume_is_removed(tmp_path: Path, image: Path) -> None:
     async def scenario() -> None:
         async with oci_node(tmp_path, image) as node:
@@ -350,6 +354,7 @@ def test_container_stops_when_runtime_dies(tmp_path: Path, image: Path) -> None:
     run_async(scenario())
 
 
+@pytest.mark.ci
 def test_network_none_has_only_loopback(tmp_path: Path, image: Path) -> None:
     async def scenario() -> None:
         async with oci_node(tmp_path, image) as node:

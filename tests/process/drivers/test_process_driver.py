@@ -189,6 +189,7 @@ def test_port_allocation_skips_used_and_allocated_ports() -> None:
     run(work)
 
 
+@pytest.mark.ci
 def test_secret_and_config_files_are_private_and_removed_with_task() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         secret = Secret(id=SecretId("s1"), spec=SecretSpec(annotations=Annotations(name="key"), data=b"hush"))
@@ -251,6 +252,7 @@ def test_config_templates_expand_ports_variables_and_secrets() -> None:
     run(work)
 
 
+@pytest.mark.ci
 def test_secret_is_never_written_to_disk() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         on_disk = TaskFileStore(state_dir=shop.state_dir, in_memory=False)
@@ -278,6 +280,7 @@ def test_allocated_generic_resources_are_passed_as_variables() -> None:
     run(work)
 
 
+@pytest.mark.ci
 def test_secret_file_cannot_escape_its_directory() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         secret = Secret(id=SecretId("s1"), spec=SecretSpec(annotations=Annotations(name="key"), data=b"hush"))
@@ -339,6 +342,7 @@ def test_invalid_spec_is_rejected_with_reason() -> None:
 
 
 @needs_root
+@pytest.mark.ci
 def test_user_groups_directory_and_privileges_are_applied() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         container = ContainerSpec(

@@ -92,7 +92,7 @@ def test_sandbox_sees_host_files_read_only_and_not_node_state() -> None:
         script = "touch here 2>/dev/null || echo unchanged; touch /tmp/x 2>/dev/null || echo unchanged"
         assert await run_task(shop, "t2", sandboxed(script, read_only=True)) == ["unchanged", "unchanged"]
 
-    run(work)
+    run(work, parent=Path("/var/tmp"))  # A sandbox would hide a directory in /tmp anyway.
 
 
 @needs_root

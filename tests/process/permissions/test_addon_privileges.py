@@ -54,7 +54,8 @@ def unprivileged_server(directory: Path, port: int, *arguments: object, unused: 
     with subprocess.Popen(command, cwd=directory, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             wait_until(lambda: request(port, "GET", "/"), "the server listens")
-            assert f"Uid:\t{USER}\t{USER}\t{USER}" in Path(f"/proc/{process.pid}/status").read_text()
+            status = Path(f"/proc/{process.pid}/status").read_text()
+            assert all(f"{kind}:\t{USER}\t{USER}\t{USER}" in status for kind in ("Uid", "Gid"))
             assert request(port, "PATCH", "/") == 501
             yield
         finally:

@@ -31,6 +31,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.transaction import create
 from tests.support.components.dispatching import Agent, house, wait_for_leader
+from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.inputs.source_apps import write_files
 from tests.support.running import run_async
 from tests.support.waiting import eventually
@@ -146,6 +147,14 @@ def test_finished_task_image_is_not_freed_by_an_older_list(
         assert retention.unpacked == {"running", "later", *(["ended"] if retained else [])}
 
     run_async(scenario())
+
+
+def test_list_of_needed_images_expires_without_heartbeats() -> None:
+    needed = NeededImages(clock := ManualClock())
+    needed.set(NeededImageList(), 5.0)
+    assert needed.get() is not None
+    clock.advance(15)
+    assert needed.get() is None
 
 
 def test_finished_task_with_listed_image_causes_no_request(tmp_path: Path) -> None:

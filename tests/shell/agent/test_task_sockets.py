@@ -6,16 +6,21 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.task_files import TaskFileStore
+from swarmbus.agent.shell.lease_client import LeaseClient
 from swarmbus.agent.shell.task_sockets import CONNECTIONS_MAX, TaskSockets
+from swarmbus.kit.errors import DeadlineExceeded, Details, Unavailable
+from swarmbus.kit.messages.leases import TaskLeaseReply
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.workloads.leases import REQUEST_BYTES_MAX, LeaseAction, LeaseReply, LeaseRequest
+from tests.sim.loop import run_virtual
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -115,3 +120,14 @@ def test_long_socket_path_is_rejected_without_shared_memory(tmp_path: Path) -> N
     (state_dir / "worker").mkdir(parents=True)
     with pytest.raises(Rejected, match="shorter state directory"):
         TaskFileStore(state_dir=state_dir, in_memory=False).listen_on_socket(TASK)
+
+
+@pytest.mark.parametrize("error", [DeadlineExceeded("lost"), Unavailable("lost", Details(maybe_executed=True))])
+@pytest.mark.parametrize("action", [LeaseAction.RENEW, LeaseAction.WRITE, LeaseAction.RELEASE])
+def test_only_idempotent_request_is_repeated_after_lost_reply(action: LeaseAction, error: Exception) -> None:
+    connection = Mock(lost=None, call=AsyncMock(side_effect=[error, TaskLeaseReply(reply=LeaseReply())]))
+    managers = [Mock(node_id="m", addr="manager:1")]
+    client = LeaseClient(Mock(dial=AsyncMock(return_value=connection)), "n", lambda: managers)
+    with suppress(Unavailable):
+        run_virtual(lambda loop: client.send(TASK, LeaseRequest(action=action), loop.time() + 5))
+    assert connection.call.await_count == (2 if action is LeaseAction.RENEW else 1)

@@ -161,6 +161,8 @@ def test_links_are_never_followed(store: RetainedFileStore, tmp_path: Path) -> N
     os.mkfifo(task / "data/pipe")
     keep(store, task)
     store.keep(store.records["t1"], str(task), ["link/key"])
+    with pytest.raises(OSError, match="leaves its directory"):
+        store.keep(store.records["t1"], str(task), ["../outside/key"])
     assert not [path for path, _, names in os.walk(tmp_path / "worker") if "key" in names]
     move(store, "t1", tmp_path / "volume", "data")
     assert (os.listdir(outside), (tmp_path / "volume/data/a").read_text()) == (["key"], "x")
@@ -230,3 +232,15 @@ def test_files_never_reach_other_stack_or_less_privileged_service() -> None:
     assert not may_receive(receiver, replace(RECORD, files=replace(RECORD.files, stack="blog")))
     assert not may_receive(receiver, replace(RECORD, files=replace(RECORD.files, has_host_access=True)))
     assert not may_receive(receiver, replace(RECORD, owner=Owner(secrets=frozenset({"key"}))))
+
+
+def test_moved_file_is_neither_setuid_nor_shared_with_application_cache(
+    store: RetainedFileStore, tmp_path: Path
+) -> None:
+    task, volume = write(tmp_path / "t1", "data/shared data/setuid"), write(tmp_path / "volume", "")
+    os.link(task / "data/shared", tmp_path / "cached")
+    (task / "data/setuid").chmod(0o4755)
+    keep(store, task)
+    move(store, "t1", volume, "data")
+    assert not (volume / "data/shared").samefile(tmp_path / "cached")
+    assert (volume / "data/setuid").stat().st_mode & 0o7777 == 0o755

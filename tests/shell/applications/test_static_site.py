@@ -64,7 +64,8 @@ def run_server(scratch: Path, *flags: str, **env: str) -> Iterator[Site]:
             yield Site(root, int(re.search(r":(\d+)$", server.stderr.readline())[1]), server.pid)
         finally:
             server.terminate()
-        assert (server.stderr.read(), server.wait()) == ("", 0)
+        warning = "warning: the server runs as root; set a user on the service\n" * ("--spa" in flags)
+        assert (server.stderr.read().removeprefix(warning), server.wait()) == ("", 0)
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +76,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture
 def single_page(tmp_path: Path) -> Iterator[Site]:
-    yield from run_server(tmp_path, "--spa", "--prefix", "/shop/")
+    yield from run_server(tmp_path, "--spa", "--prefix", "/shop/", SWARMBUS_APP_DIR=str(tmp_path / "task"))
 
 
 def test_static_site_serves_files_with_their_types(site: Site) -> None:
@@ -105,8 +106,8 @@ def test_static_site_does_not_serve_dotfiles_directory_listings_or_files_outside
 
 
 def test_static_server_does_not_run_as_root_in_task(site: Site) -> None:
-    user_ids = re.search(r"Uid:(.*)", Path(f"/proc/{site.pid}/status").read_text())[1].split()
-    assert "0" not in user_ids
+    ids = re.findall(r"[UG]id:(.*)", Path(f"/proc/{site.pid}/status").read_text())
+    assert "0" not in " ".join(ids).split()
 
 
 def test_static_site_serves_ranges(site: Site) -> None:
@@ -156,6 +157,7 @@ def test_static_site_responds_while_other_clients_stall(site: Site) -> None:
 
 def test_single_page_app_serves_index_page_for_unknown_paths(single_page: Site) -> None:
     assert single_page.get("/").headers["Location"] == "/shop/"
+    assert single_page.root.stat().st_uid == os.geteuid(), "files outside the task must keep their owner"
     assert single_page.get("/shop/orders/7")[:2] == (200, b"start")
     assert single_page.get("/shop/assets/app.mjs").body == SCRIPT.encode()
     assert [single_page.get(path, Accept="*/*").status for path in ("/shop/assets/old.js", "/.git/HEAD")] == [404, 404]

@@ -99,11 +99,12 @@ def test_urgent_cleanup_retains_needed_and_leased_images(tmp_path: Path) -> None
     async def test(node: Node) -> None:
         current, previous, older, running, _ = map(node.add, "abcde")
         node.store.put([b'{"schemaVersion":2,"config":' + b"[" * 100_000])
+        (notes := node.store.directory / "notes").touch()  # A volume of a user can have the same directory.
         age(node.store, YEAR_S)
         node.tasks.append(running)
         await node.receive(NeededImageList(current=(current,), rollback=(previous, older), optional_count=1))
         assert await node.collect() == keys(current, previous, older, running)
-        assert len(node.store.list_digests()) == 9
+        assert (len(node.store.list_digests()), notes.exists()) == (9, True)
         fresh = node.add("fresh")
         assert keys(fresh) < await node.collect()
 
@@ -135,6 +136,21 @@ def test_nothing_is_deleted_unless_leader_confirms_list(tmp_path: Path, doubt: s
         if doubt == "listed since":
             node.listed_on_deletion = NeededImageList(current=(image,))
         assert await node.collect() == keys(image)
+
+    run(tmp_path, test)
+
+
+def test_cleanup_of_stack_images_awaits_their_store_and_follows_no_link(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        stores = [StackBlobStore(tmp_path / root, "shop") for root in ("stack-images", "outside")]
+        for store in stores:
+            upload(store, b"layer")
+            age(store, YEAR_S)
+        (tmp_path / "stack-images/link").symlink_to(stores[1].directory)
+        for has_store, remaining in ((False, [3, 3]), (True, [0, 3])):
+            await node.receive(NeededImageList(has_stack_store=has_store))
+            await node.collect()
+            assert [len(each.list_digests()) for each in stores] == remaining
 
     run(tmp_path, test)
 
@@ -220,6 +236,7 @@ def test_agent_copies_image_and_replaces_corrupt_blob(tmp_path: Path) -> None:
         await node.receive(node.listed)
         await eventually(lambda: layer.exists() and layer.read_bytes() == b"shared")
 
+    assert source.for_nodes.server_address[0] == "127.0.0.1", "only a gateway may reach the store"
     with served(source.for_nodes, source.for_engine, local.for_nodes, local.for_engine):
         run(tmp_path, test)
 

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmbus.agent.drivers.api import Failed, TaskGone, Temporary
-from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyController
+from swarmbus.agent.drivers.api import DriverError, Exit, Failed, TaskGone, Temporary
+from swarmbus.agent.drivers.fake import FakeConversation
+from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext, VolumeCopyController
 from swarmbus.agent.shell.volume_gate import VolumeGate
-from swarmbus.kit.model.specs import VolumeCopy
+from swarmbus.kit.model.specs import ContainerSpec, VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volume_copies import UNUSED_FILE
+from tests.shell.volumes.test_agent_missing_volumes import DATA, track
+from tests.sim.loop import run_virtual
+from tests.support.components.process_tasks import bundle_of
 from tests.support.oracles.file_trees import scratch_directory, unprivileged
 from tests.support.waiting import scaled
 
@@ -88,3 +93,53 @@ def test_backups_with_hooks_take_turns_on_volume() -> None:
     first.machine.status.state = TaskState.COMPLETE
     asyncio.run(gate.check(second, Mock()))
     assert second.was_released
+
+
+MOVE = VolumeCopy(name="data", engine="docker", stop=True, moves_to="n2")
+BACKUP = VolumeCopy(name="data", engine="docker", before="dump", after="tidy")
+
+
+@pytest.mark.parametrize(
+    ("copy", "fault", "error", "steps"),
+    [
+        (BACKUP, "", "", "dump copy tidy"),
+        (BACKUP, "dump", "exited with code 1", "dump tidy"),
+        (BACKUP, "tidy", "exited with code 1", "dump copy tidy tidy tidy"),
+        (BACKUP, "copy", "non-zero exit", "dump copy tidy"),
+        (BACKUP, "emptied", "is missing", ""),
+        (MOVE, "on demand", "mounted from another location", ""),
+        (MOVE, "prepare", "foreign writer", ""),
+        (MOVE, "start", "foreign writer", ""),
+        (MOVE, "wait", "foreign writer", "copy"),
+    ],
+)
+def test_copy_fails_unless_volume_and_hooks_give_it_complete_data(tmp_path: Path, copy, fault, error, steps) -> None:
+    (volume := tmp_path / "data").joinpath("rows").mkdir(parents=True)
+    seen: list[str] = []
+
+    async def run_hook(command) -> FakeConversation:
+        seen.append("dump" if "dump" in command.argv[-1] else "tidy")
+        return FakeConversation(command, code=int(seen[-1] == fault))
+
+    async def scenario(_) -> str:
+        inner = AsyncMock(**{"inspect.side_effect": TaskGone(""), "start.side_effect": lambda: seen.append("copy")})
+        inner.wait.return_value = Exit(code=int(fault == "copy"))
+        find_user, writers = AsyncMock(return_value=("db", SimpleNamespace(open_exec=run_hook))), AsyncMock()
+        location = {"path": str(volume), "device": str(volume), "is_mounted_on_demand": fault == "on demand"}
+        async with track(tmp_path, **location) as tracker:
+            await tracker.is_absent(DATA)
+            if fault == "emptied":
+                volume.rename(tmp_path / "disk")
+                volume.mkdir()
+            context = VolumeCopyContext(tmp_path, tracker, find_user, Mock(), writers)
+            controller = VolumeCopyController(inner, bundle_of("t1", ContainerSpec()), copy, context)
+            for step in ("prepare", "start", "wait"):
+                writers.find.return_value = Mock(copy_error="foreign writer") if step == fault else None
+                try:
+                    end = await getattr(controller, step)()
+                except DriverError as failure:
+                    return str(failure)
+            return "" if end.ok else end.message
+
+    found = run_virtual(scenario)
+    assert (error in found, bool(found), " ".join(seen)) == (True, bool(error), steps), found

@@ -14,9 +14,9 @@ import pytest
 from swarmbus.agent.shell.directory_jobs import DirectoryUsage, measure_disk_usage, remove_tree_incrementally
 from swarmbus.kit.messages.session import ReportVolumes, SessionMessage
 from swarmbus.kit.model.ids import SessionId
-from swarmbus.kit.model.specs import ContainerSpec, Mount, VolumeCopy
+from swarmbus.kit.model.specs import ContainerSpec, Mount, TaskSpec, VolumeCopy
 from swarmbus.kit.model.states import MountType, TaskState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from swarmbus.kit.model.storage.local_volumes import BACKGROUND_COPY_LABEL, HeldVolume
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.fakes.scripted_dispatcher import (
@@ -134,6 +134,22 @@ def test_agent_removes_volume_on_request_unless_task_uses_it(tmp_path: Path) -> 
             await eventually(lambda: not list((volumes / ".removed").iterdir()))
             discard(dispatcher, held)
             await eventually(lambda: sum(names(each.removed) == ["data"] for each in dispatcher.held) == 2)
+
+    in_virtual_time(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("labels", [{}, {BACKGROUND_COPY_LABEL: "yes"}])
+def test_backup_blocks_removal_of_its_volume_or_stops_before_it(tmp_path: Path, labels: dict[str, str]) -> None:
+    (volume := tmp_path / "worker/volumes/data").mkdir(parents=True)
+    backup = TaskSpec(driver="fake", container=ContainerSpec(labels=labels), copies=VolumeCopy(name="data"))
+
+    async def scenario(world: World) -> None:
+        async with world.agent():
+            world.dispatcher.assign(make_task(), specs=(make_spec(task=backup),))
+            await world.dispatcher.saw(task_id(1), TaskState.RUNNING)
+            discard(world.dispatcher, *newest(world.dispatcher).volumes)
+            await asyncio.sleep(10)
+            assert world.dispatcher.state(task_id(1)).terminal == bool(labels) != volume.exists()
 
     in_virtual_time(tmp_path, scenario)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import threading
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -84,7 +85,8 @@ def test_task_does_not_start_when_volume_is_replaced_after_first_check(tmp_path:
 async def track(worker_dir: Path, **location):
     """Yield a tracker for a Docker engine that has the volume data."""
     listing = EngineVolumes(run="1", volumes=(EngineVolume(name="data", made_at=1.0, **location),))
-    engine = Mock(volumes=AsyncMock(return_value=listing))
+    remove = AsyncMock(side_effect=lambda _: shutil.rmtree(location["path"]))
+    engine = Mock(volumes=AsyncMock(return_value=listing), remove_volume=remove)
     async with TaskOwner("test") as owner:
         yield LocalVolumeTracker(
             cancel_copies=AsyncMock(),
@@ -116,6 +118,18 @@ def test_engine_volume_is_absent_but_not_removed_while_its_disk_is_unmounted(tmp
             assert not await tracker.is_absent(DATA)
 
     run_async(scenario())
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_failed_restore_removes_only_empty_volume(tmp_path: Path, has_data: bool) -> None:
+    (tmp_path / "data" / ("rows" * has_data)).mkdir(parents=True)
+
+    async def scenario() -> None:
+        async with track(tmp_path, path=str(tmp_path / "data")) as tracker:
+            await tracker.remove_if_empty(DATA)
+
+    run_async(scenario())
+    assert (tmp_path / "data").exists() is has_data
 
 
 def test_directory_that_hangs_blocks_one_thread_and_no_scan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -119,6 +119,15 @@ def test_record_of_leader_protects_source_that_node_has_not_recorded(tmp_path: P
     run_async(scenario())
 
 
+def test_task_does_not_start_without_directory_whose_data_is_on_another_node(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with one_world(tmp_path / "state") as world:
+            world.dispatcher.required_directories = (str(tmp_path / "data"),)
+            assert (await Host(world, tmp_path / "data").run_task()).state is TaskState.REJECTED
+
+    run_async(scenario())
+
+
 def test_unpinned_source_may_be_missing(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with used_host(tmp_path) as host:

@@ -18,6 +18,8 @@ from typing import Any
 import msgspec
 
 from swarmbus.agent.config import AgentSettings
+from swarmbus.agent.drivers import create_driver
+from swarmbus.agent.drivers.api import Driver
 from swarmbus.agent.shell.app import AgentApp
 from swarmbus.kit.bus.api import Caller, Context, Listener
 from swarmbus.kit.bus.rpc import Table
@@ -29,6 +31,7 @@ from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, 
 from swarmbus.kit.messages.images import REPORT_RESULT, ImageResult
 from swarmbus.kit.messages.logs import LogLine, LogRequest, PublishLogs
 from swarmbus.kit.messages.method import MANAGER, WORKER, Empty
+from swarmbus.kit.messages.needed_images import ImageInstructions
 from swarmbus.kit.messages.service_load import MetricCommand, MetricValue, ServiceUsage, unpack_usage
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments, SessionMessage
 from swarmbus.kit.messages.supervise import Facts, NodeReport, ShutdownNotice
@@ -164,6 +167,8 @@ class ScriptedDispatcher:
     used_directories: tuple[tuple[str, float], ...] = ()
 
     description_error: Exception | None = None
+    checks_registry = False
+    needed_images: ImageInstructions | None = None
 
     def __init__(self, peer: ManagerPeer) -> None:
         self.peer = peer
@@ -235,6 +240,7 @@ class ScriptedDispatcher:
             required_directories=dict.fromkeys(self.required_directories, "n0"),
             used_directories=dict(self.used_directories),
             unpinned_directories=self.unpinned_directories,
+            checks_registry=self.checks_registry,
         )
 
     def assign(
@@ -379,7 +385,7 @@ class ScriptedDispatcher:
         if request.usage is not None:
             self.usage += (unpack_usage(request.usage),)
         self.metric_values = request.metrics
-        return session.HeartbeatReply(period_s=self.period_s, metrics=self.metric_commands)
+        return session.HeartbeatReply(period_s=self.period_s, metrics=self.metric_commands, images=self.needed_images)
 
     async def _on_description(self, context: Context, request: session.UpdateDescription) -> Empty:
         self.descriptions.append(request.description)
@@ -495,14 +501,17 @@ class World:
         await self._bus.close()
 
     @asynccontextmanager
-    async def agent(self, **settings: Any) -> AsyncIterator[AgentApp]:
-        """Run an agent, and stop it on exit as its lifecycle would."""
+    async def agent(
+        self, driver: Driver | None = None, *, use_firewall: bool = False, **settings: Any
+    ) -> AsyncIterator[AgentApp]:
+        """Run an agent, and stop it on exit as its lifecycle would. ``driver`` replaces the fake driver."""
         bus = MemoryBus(self.network, Caller(node_id=NODE, role=WORKER, cluster_id=CLUSTER), host="worker")
         runtime = AppDependencies(
             process="agent", clock=self.clock, ids=SeededIds(1), rng=random.Random(1), bus=bus, node=self.node
         )
         given = {"drivers": ("fake",), "hostname": "worker-1", "state_dir": self.state_dir, **settings}
-        app = AgentApp(AgentSettings(**given), runtime)
+        create = create_driver if driver is None else lambda _: driver
+        app = AgentApp(AgentSettings(**given), runtime, create_driver=create, use_firewall=use_firewall)
         async with TaskOwner("test") as owner:
             try:
                 await app.start()

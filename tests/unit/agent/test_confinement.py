@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,9 @@ from swarmbus.agent.drivers.isolation.confinement import (
     confine_launch,
     find_missing_requirement,
 )
-from swarmbus.agent.drivers.process.spec import check_task_supported
+from swarmbus.agent.drivers.isolation.process import IsolationSettings
+from swarmbus.agent.drivers.process.spec import PreparedTaskResources, build_taskd_spec, check_task_supported
+from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
@@ -114,6 +117,40 @@ def test_volume_of_confined_task_cannot_overlap_working_directory(target: str) -
     spec, work_dir = volumes(target), Path("/srv/node/t1/work")
     with pytest.raises(Rejected, match="overlaps a directory that the node provides"):
         build_confined_sandbox_command(bundle(spec), spec, work_dir=work_dir, hidden=(), visible=(), volumes={})
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("isolation", ["confined", "process"])
+def test_sandbox_hides_node_state_and_live_volumes_and_writes_only_to_own_data(isolation: str) -> None:
+    first, second = volumes("/a", "/b").mounts
+    task = bundle(container(isolation=isolation, mounts=(first, replace(second, read_only=True))))
+    task = dataclasses.replace(task, original_volume_paths={0: "/live/a", 1: "/live/b"}, task_socket="/lease/socket")
+    context = PreparedTaskResources(
+        work_dir=Path("/t1/work"),
+        files={"SECRETS": "/secrets"},
+        python=Path("/python"),
+        hidden=(Path("/usr/share"),),
+        volumes={0: Path("/own/a"), 1: Path("/own/b")},
+        isolation=IsolationSettings(sandboxed=True, uid=7),
+        network=get_task_network_namespace(task),
+    )
+    launch = build_taskd_spec(task, (), context)
+    args = launch.sandbox
+    mounts = {args[at + 2]: (each, args[at + 1]) for at, each in enumerate(args) if each in {"--bind", "--ro-bind"}}
+    writable = {target: source for target, (option, source) in mounts.items() if option == "--bind"}
+    assert writable == {"/t1/work": "/t1/work", **dict.fromkeys(("/a", "/own/a", "/live/a"), "/own/a")}
+    assert mounts["/live/b"] == ("--ro-bind", "/own/b")
+    assert {("--tmpfs", "/usr/share"), ("--remount-ro", "/"), ("--cap-drop", "ALL")} <= set(pairwise(args))
+    assert (("--tmpfs", "/usr/local/etc") in pairwise(args)) == (isolation == "confined")
+    assert {"--unshare-pid", "--unshare-ipc"} <= set(args)
+    assert launch.no_new_privileges
+
+
+def test_restore_test_and_sandboxed_task_are_rejected_without_sandbox() -> None:
+    restore_test = dataclasses.replace(bundle_of("t1", container(isolation="process")), is_restore_test=True)
+    for task in (restore_test, bundle_of("t1", container(isolation="sandbox"))):
+        with pytest.raises(Rejected, match=r"sandbox.*: no bubblewrap"):
+            check_task_supported(task, "no bubblewrap")
 
 
 def test_helpers_running_as_root_do_not_inherit_environment_of_confined_task() -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
-from swarmbus.agent.drivers.api import NoSpace, Temporary
+from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
 from swarmbus.agent.drivers.docker.attach import EngineError
 from swarmbus.agent.drivers.docker.containerd import DEFAULT_ROOT, find_image_directory, is_from_registry
 from swarmbus.agent.drivers.docker.images import (
@@ -18,10 +19,12 @@ from swarmbus.agent.drivers.docker.images import (
     ImagePuller,
 )
 from swarmbus.agent.drivers.docker.state import EngineInfo, LocalImage
-from swarmbus.agent.drivers.docker.task import build_prepare_error
+from swarmbus.agent.drivers.docker.task import DockerController, build_prepare_error
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.specs import ContainerSpec
 from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.running import run_async
+from tests.unit.agent import test_docker_spec
 
 SHOP = "reg.example/shop:1"
 OLD, NEW = "sha256:" + "1" * 64, "sha256:" + "2" * 64
@@ -124,6 +127,19 @@ def test_later_pulls_use_short_timeout_after_registry_fails_to_respond() -> None
     engine.is_silent = False
     assert needed(SHOP) == SHORT_TIMEOUT_S
     assert engine.local_images[SHOP].id == NEW
+
+
+def test_task_of_operator_is_rejected_before_pull_when_its_registry_is_local() -> None:
+    store, check = Engine(ManualClock()), AsyncMock(side_effect=EngineError("resolves to loopback"))
+    engine = AsyncMock(**{"get_features.return_value": test_docker_spec.NEW, "inspect.return_value": None})
+    context = Mock(checks_task_registry=lambda _: True, find_task_logins=lambda _: ())
+    puller, bundle = (
+        ImagePuller(store, store.clock, check_registry=check),
+        test_docker_spec.bundle_of(ContainerSpec(image=SHOP)),
+    )
+    with pytest.raises(Rejected, match="resolves to loopback"):
+        run_async(DockerController(engine, puller, bundle, context, Mock()).prepare())
+    assert not store.pulls
 
 
 def test_locally_built_image_is_not_pulled_from_docker_hub() -> None:
