@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -113,16 +114,20 @@ def test_driver_removes_only_containers_of_its_own_tasks(engine: DockerEngine, t
 def test_next_container_gets_files_of_exited_one_but_not_its_secrets(engine: DockerEngine, tmp_path: Path) -> None:
     secret = Secret(id="s", spec=SecretSpec(annotations=Annotations(name="s"), data=b"hush\n"))
     use = SecretReference(secret_id="s", secret_name="s", target=FileTarget(name="/srv/key"))
-    container = ContainerSpec(secrets=(use,), mounts=(Mount(type=MountType.VOLUME, target="/unnamed"),))
-    store, secrets = RetainedFileStore(tmp_path), TaskFileStore.of(tmp_path).get_task_directory(task_id(1))
+    container = ContainerSpec(secrets=(use,), mounts=(Mount(type=MountType.VOLUME, target="/data"),))
+    store, files = RetainedFileStore(tmp_path), TaskFileStore.of(tmp_path)
+    secrets = files.get_task_directory(task_id(1))
 
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:
-            old = await node.task("echo a >/srv/a; echo b >/unnamed/b; cat /srv/key", container, secrets=(secret,))
+            old = await node.task("echo a >/srv/a; echo b >/data/b; cat /srv/key", container, secrets=(secret,))
+            files.listen_on_socket(task_id(1)).close()
+            await old.update(dataclasses.replace(old._bundle, task_socket=str(files.get_socket_path(task_id(1)))))
             assert (await node.output(old), secrets.exists()) == (["hush"], False)
+            files.remove_socket(task_id(1))
             await keep_files(store, replace(RECORD, files=replace(RECORD.files, id="old")), make_spec(), old)
-            assert not secrets.exists()
-            new = await node.task("cat /srv/* /unnamed/*")
+            assert not files.base_directory.exists()
+            new = await node.task("cat /srv/* /data/*")
             await new.prepare()
             assert await new.import_files(store.locate("old"), [x.path for x in store.records["old"].files.paths])
             await new.start()
