@@ -104,7 +104,8 @@ def test_every_user_signs_in_another_device_and_revokes_it(site: Published, user
     sessions = site.call("phone", "GET", "/ui/sessions")[1]
     assert {each["user"] for each in sessions} == (set(USERS) if user == "ana" else {user})
     (current,) = (each["id"] for each in sessions if each["current"])
-    assert site.call(user, "DELETE", f"/ui/sessions/{current}")[0] == 204
+    ending = ("phone", "POST", "/ui/logout") if user == "otto" else (user, "DELETE", f"/ui/sessions/{current}")
+    assert site.call(*ending)[0] == 204
     wait_until(lambda: site.call("phone", "GET", "/ui/sessions")[0] == 401, "the session has ended")
 
 

@@ -13,6 +13,7 @@ import bcrypt
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableChange
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.parsing import port as parse_port
@@ -214,5 +215,31 @@ def test_basic_auth_limits_pending_checks_of_one_client(tmp_path: Path) -> None:
             await running.show(build_route(port, "basic-auth=users", task, password_hashes={"ada": slow_hash}))
             responses = await asyncio.gather(*(send(port, log_in(f"ada:{number}")) for number in range(20)))
             assert {status for status, _ in responses} == {401, 429}
+
+    run_async(scenario())
+
+
+def test_port_listens_only_on_its_addresses_and_nodes_until_it_is_removed(tmp_path: Path) -> None:
+    def list_open_addresses(port: int) -> list[str]:
+        found = []
+        for host in (HOST, "127.0.0.2"):
+            with contextlib.suppress(ConnectionError), socket.create_connection((host, port)):
+                found.append(host)
+        return found
+
+    async def scenario() -> None:
+        port = free_port()
+        async with plane(tmp_path) as running:
+            public = route(port)
+            for current, expected in (
+                (public, [HOST]),
+                (build_route(port, "address=127.0.0.2"), ["127.0.0.2"]),
+                (replace(public, nodes=("n2",)), []),
+                (public, [HOST]),
+            ):
+                await running.show(current)
+                await eventually(lambda expected=expected: list_open_addresses(port) == expected)
+            running.plane.apply(RouteTableChange(epoch=9, full=False, routes=(), removed=(public.key,)))
+            await eventually(lambda: not list_open_addresses(port))
 
     run_async(scenario())

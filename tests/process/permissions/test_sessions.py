@@ -104,6 +104,7 @@ def test_commands_manage_user_and_sessions(managers: Managers, tmp_path: Path) -
     link = ("dashboard", "link", "--url", "https://example.org:8443/")
     assert "dashboard publish" in node.swarmctl("dashboard", "link", code=1)
     assert "user create" in node.swarmctl(*link, code=1)
+    assert "HTTPS origin" in run_swarmctl("-s", node.control_socket, *link[:3], "http://localhost.example.org").stderr
     node.swarmctl("user", "create", "cy", "--role", "viewer", "--stack", "site", "--output", old)
     assert "--all-stacks" in node.swarmctl("user", "update", "cy", code=2)
     assert node.swarmctl("user", "update", "cy", "--role", "operator") == "cy is now operator in site\n"
@@ -117,7 +118,10 @@ def test_commands_manage_user_and_sessions(managers: Managers, tmp_path: Path) -
     assert node.swarmctl("dashboard", "revoke", session.id) == f"{session.id}\n"
     node.swarmctl("user", "update", "cy", "--role", "admin", "--all-stacks")
     assert run_swarmctl("-s", old, "user", "renew", "cy", "--output", new).returncode == 0
-    assert run_swarmctl("-s", new, "dashboard", "revoke", "--user", "cy").returncode == 0
+    with node.client() as client:
+        client.sessions.redeem(client.sessions.create_link("cy").code)
+        assert run_swarmctl("-s", new, "dashboard", "revoke", "--user", "cy").returncode == 0
+        assert not client.sessions.list("cy")
     assert "user renew" in run_swarmctl("-s", old, "service", "ls").stderr
     node.swarmctl("user", "rm", "cy")
     with node.client() as client:

@@ -33,6 +33,7 @@ from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
+from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import (
     backup,
@@ -496,6 +497,8 @@ def leaks_to(credential: Path, outside: Outside) -> dict[str, str]:
                     response = await call_method(user, name, request)
                     if found := leaked(outside, response, repr(request)):
                         leaks[f"{name} {request!r}"] = f"{found} in {response[:2000]}"
+                    elif RULES[name] is None and not response.startswith("PermissionDenied"):
+                        leaks[name] = "a method for the whole cluster is allowed"
         return leaks
 
     return run_async(scenario(), timeout_s=120.0)
@@ -605,6 +608,22 @@ BODIES: dict[str, object] = {
     "/ui/volume/backup": {"volume": f"prod_{MARK}_data", "to": "/nowhere", "schedule": "@daily"},
     "/ui/people": {"name": "eve", "role": "admin", "days": 1},
 }
+VERB_BODIES: dict[str, dict[str, object]] = {
+    "service": {verb: {"version": 1, "step": 0} for verb in ("promote", "promote-fully", "abort")},
+    "apps": {
+        "restart": {},
+        "scale": {"process": f"{MARK}_db", "replicas": 0},
+        "add-domain": {"host": "a.test"},
+        "remove-domain": {"host": "a.test"},
+        "maintenance": {"on": True},
+        "promote": {"to": "site"},
+        "share": {},
+    },
+    "databases": {
+        "restore": {"name": "site_copy", "source": f"prod_{MARK}_db", "at": 1},
+        "promote": {"name": "site_own_db", "replace": f"prod_{MARK}_db", "confirm": f"prod_{MARK}_db"},
+    },
+}
 
 
 def test_permission_tests_discover_http_routes_of_web_server() -> None:
@@ -623,6 +642,10 @@ def test_no_http_route_reveals_or_changes_other_stacks(cluster: StackCluster, ro
             if found := leaked(cluster.outside, response, f"{request_path} {body}"):
                 leaks[f"{method} {request_path}"] = f"{status}: {found} in {response[:2000]}"
             assert status != 500, (method, request_path, response)
+            assert "{verb}" not in path or (status >= 400 and "page not found" not in response), (
+                request_path,
+                response,
+            )
     assert leaks == {}
     assert state_of(cluster) == before
     assert statuses["GET", "/services"] == statuses["GET", "/ui/me"] == {200}
@@ -636,6 +659,13 @@ def requests_for(method: str, path: str, outside: Outside) -> Iterator[tuple[str
     if "{noun}" in path:
         for kind in ("secret", "config"):
             yield from requests_for(method, path.replace("{noun}", kind), outside)
+        return
+    if "{verb}" in path:
+        for verb, body in VERB_BODIES[path.split("/")[2]].items():
+            yield path.format(verb=verb, app="prod", ref=outside.objects["service"].id), body
+        return
+    if "{app}" in path or path.startswith("/ui/releases/"):
+        yield path.format(app="prod", ref="prod", number=1), None if method == "GET" else {}
         return
     if path == "/ui/shell":
         yield from ((path, {"task": ref}) for ref in (*outside.refs("task"), *outside.refs("service")))

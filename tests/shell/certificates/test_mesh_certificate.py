@@ -79,5 +79,6 @@ def test_certificate_of_earlier_gateway_is_used_while_ca_is_unavailable(tmp_path
         assert await run_gateway(UnavailableCa()) == []
         (issued,) = await run_gateway(Ca())
         assert await run_gateway(UnavailableCa()) == [issued]
+        assert (tmp_path / "mesh.key").stat().st_mode & 0o777 == 0o600
 
     run_async(scenario(), timeout_s=20.0)

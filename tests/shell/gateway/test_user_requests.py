@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -22,13 +23,14 @@ from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,
     SwarmError,
+    Unauthenticated,
     Unavailable,
 )
 from swarmbus.kit.messages import control, logs, quotas, secrets_configs
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.exec import OPEN, ExecOutput, Measure, OpenExec, RunCommand
 from swarmbus.kit.messages.logs import LogLine
-from swarmbus.kit.messages.method import MANAGER, USER
+from swarmbus.kit.messages.method import MANAGER, USER, Empty
 from swarmbus.kit.messages.networks import (
     CREATE_NETWORK,
     REMOVE_NETWORK,
@@ -36,6 +38,7 @@ from swarmbus.kit.messages.networks import (
     RemoveNetworkRequest,
 )
 from swarmbus.kit.messages.registry import BY_NAME
+from swarmbus.kit.model.extensions import SIGN_INS_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import (
     ConfigId,
     ExecId,
@@ -46,9 +49,10 @@ from swarmbus.kit.model.ids import (
     SpecVersionId,
     TaskId,
 )
-from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service, SpecVersion, Task
+from swarmbus.kit.model.objects import Config, Extension, Network, Node, Resource, Secret, Service, SpecVersion, Task
 from swarmbus.kit.model.objects import Meta as ObjectMeta
-from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.security.sign_ins import SignIns, StoredSession, UserSession
+from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
     ConfigSpec,
@@ -63,11 +67,14 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.kit.state.transaction import Transaction, create
 from swarmbus.kit.wire.codec import decode, encode
+from tests.shell.gateway.test_gateway import swarm
 from tests.support.components.user_requests import Manager, build_account, build_state, send
 from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.running import run_async
+from tests.support.waiting import eventually
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=1.0)
 NAME = Annotations(name="web")
@@ -261,3 +268,48 @@ def test_user_who_can_read_sensitive_label_can_filter_by_its_value(role: UserRol
     request = control.ListRequest(filters=control.Filters(labels=labels))
     user = msgspec.structs.replace(OPERATOR, role=role)
     assert send(user, control.LIST_SERVICES, request, service).services == (service,)
+
+
+def test_session_needs_time_left_current_key_and_leader(tmp_path: Path) -> None:
+    def build_record(user: User, key: bytes, **ends: float) -> Resource:
+        session = UserSession(id="s", user=user.name, created_at=0.0, ends_at=0.0, used_at=4e9)
+        sessions = tuple(
+            StoredSession(digest=name.encode(), session=msgspec.structs.replace(session, ends_at=at))
+            for name, at in ends.items()
+        )
+        payload = msgspec.json.encode(SignIns(user=user.name, user_key=key, sessions=sessions))
+        spec = ResourceSpec(annotations=Annotations(name=user.name), kind=SIGN_INS_KIND, payload=payload)
+        return Resource(id=f"{SIGN_INS_KIND}:{user.name}", spec=spec)
+
+    async def scenario() -> None:
+        async def sign_in(digest: bytes) -> str:
+            meta = Meta(caller=Caller(role=USER, public_key=digest))
+            return (await connection.call(control.WHOAMI, Empty(), meta=meta)).name
+
+        ana, bob = (
+            User(name=x, role=UserRole.ADMIN, public_key=x.encode().ljust(32), ends_at=4e9) for x in ("ana", "bob")
+        )
+        records = (
+            build_record(ana, ana.public_key, valid=4e9, expired=1.0),
+            build_record(bob, b"earlier key", renewed=4e9),
+        )
+        async with swarm(tmp_path, 1) as (manager,):
+            kinds = (
+                Extension(id="u", spec=KIND_SPEC),
+                Extension(id="s", spec=ExtensionSpec(annotations=Annotations(name=SIGN_INS_KIND))),
+            )
+            ops = tuple(map(create, (*kinds, build_account(ana), build_account(bob), *records)))
+            transaction = Transaction(client="t", sequence=1, at=1.0, ops=ops)
+            manager.raft.record(manager.raft.state.apply(transaction)[1], transaction.origin)
+            await eventually(lambda: manager.half._users.by_key and manager.half._leadership.leader)
+            connection = await manager.user()
+            assert await sign_in(b"valid") == "ana"
+            for digest in (b"expired", b"renewed", b""):
+                with pytest.raises(Unauthenticated):
+                    await sign_in(digest)
+            manager.follow(msgspec.structs.replace(manager.peer, node_id=""))
+            await eventually(lambda: not manager.half._leadership.leader)
+            with pytest.raises(Unavailable):
+                await sign_in(b"valid")
+
+    run_async(scenario())

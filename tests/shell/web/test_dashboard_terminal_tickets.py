@@ -5,6 +5,7 @@ Browsers can't send a token with a WebSocket, so a single-use ticket identifies 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from aiohttp import ClientSession, WSServerHandshakeError
 from swarmbus import BlockingClient, service_spec
 from swarmbus.kit.model.security.users import hash_token
 from swarmbus.kit.state.transaction import create
+from swarmbus.web.shell.terminals import TICKET_S
 from tests.shell.web.test_signed_in_users import RECORD, TOKEN, USER_EXTENSION
 from tests.support.components.web_harness import WebHarness
 from tests.support.hosts.ports import free_remote_api
@@ -63,8 +65,10 @@ def test_terminal_ticket_works_once_and_opens_shell_as_requesting_user(dashboard
     run_async(scenario())
 
 
-def test_terminal_ticket_requires_authentication_and_same_origin(dashboard: tuple[WebHarness, str, str]) -> None:
-    _, address, task = dashboard
+def test_terminal_ticket_requires_authentication_and_same_origin_and_expires(
+    dashboard: tuple[WebHarness, str, str],
+) -> None:
+    web, address, task = dashboard
 
     async def scenario() -> None:
         async with ClientSession() as session:
@@ -74,5 +78,9 @@ def test_terminal_ticket_requires_authentication_and_same_origin(dashboard: tupl
             with pytest.raises(WSServerHandshakeError) as rejected:
                 await read_messages(session, address, given["ticket"], Origin="http://elsewhere.example")
             assert rejected.value.status == 403
+            _, given = await ticket(session, address, task, "open sesame")
+            web.clock.monotonic = lambda: time.monotonic() + TICKET_S
+            with pytest.raises(WSServerHandshakeError, match="404"):
+                await read_messages(session, address, given["ticket"])
 
     run_async(scenario())

@@ -137,12 +137,12 @@ def test_unlock_key_rotation_keeps_managers_locked(client: docker.DockerClient) 
 
 
 def test_service_update_removes_protection_only_if_label_names_it(client: docker.DockerClient) -> None:
-    labels = {"swarmbus.ingress.80.allow": "10.0.0.0/8"}
+    labels = {"swarmbus.ingress.80.allow": "10.0.0.0/8", "swarmbus.ingress.80.forward-auth": "login:80"}
     service = client.services.create("nginx", name="web", labels=labels, endpoint_spec=EndpointSpec(ports={8080: 80}))
-    for wanted in {"tier": "front"}, {"swarmbus.drop-settings": "tls"}:
-        with pytest.raises(APIError, match=r"would remove allow=10\.0\.0\.0/8 .* swarmbus\.drop-settings=allow"):
+    for wanted in {"tier": "front"}, {"swarmbus.drop-settings": "tls"}, {"swarmbus.drop-settings": "allow"}:
+        with pytest.raises(APIError, match=r"would remove allow=10\.0\.0\.0/8.* swarmbus\.drop-settings=allow"):
             service.update(labels=wanted)
-    service.update(labels={"swarmbus.drop-settings": "allow"})
+    service.update(labels={"swarmbus.drop-settings": "allow,forward-auth"})
     service.reload()
     assert not service.attrs["Spec"]["Labels"]
 

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus import BlockingClient, service_spec
 from swarmbus.kit.model.states import TaskState
@@ -27,8 +28,10 @@ def test_anonymous_client_gets_no_health_check_output(tmp_path: Path) -> None:
 
         def fail_check(server: ControlServer) -> None:
             server.add_task(service, 2, TaskState.FAILED, error=ERROR)
+            task = next(iter(server.state.tasks))
             server.findings = (Issue(about="web", state="failing", waits_for=ERROR),)
-            server.leader_issues = (Issue(kind="service", id=service.id, name="web", severity="bad", text=ERROR),)
+            issue = Issue(kind="service", id=service.id, name="web", severity="bad", text=ERROR, task=task)
+            server.leader_issues, server.issues = (issue,), (replace(issue, id="web"),)
 
         web.call(fail_check)
         assert ERROR in {task.status.error for task in client.tasks.list()}
@@ -37,6 +40,7 @@ def test_anonymous_client_gets_no_health_check_output(tmp_path: Path) -> None:
                 body = next(line for line in response if line.strip()).decode()
             assert "never healthy: exit code 1 (output hidden)" in body, path
             assert "hunter2" not in body, path
+        assert not web.server.log_requests
 
 
 @pytest.mark.parametrize(

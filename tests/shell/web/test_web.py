@@ -375,6 +375,8 @@ def test_internal_state_changes_do_not_cause_version_conflict_for_user_updates(
     )
     made.update(image="nginx:2")
     assert service(web_process).spec.task.container.image == "nginx:2"
+    with pytest.raises(APIError, match="update out of sequence"):
+        made.update(image="nginx:3")
     assert node.update({"Role": "worker", "Availability": "drain"})
     assert web_process.server.state.nodes[NodeId(node.id)].spec.availability is Availability.DRAIN
 
@@ -400,6 +402,8 @@ def test_docker_sdk_manages_nodes_and_cluster(web_process: WebHarness, client: d
     client.swarm.reload()
     assert client.swarm.attrs["JoinTokens"]["Worker"] == "SWMTKN-1-w"
     assert client.swarm.update(rotate_worker_token=True)
+    client.swarm.reload()
+    assert client.swarm.attrs["JoinTokens"] == {"Worker": "SWMTKN-1-w-new", "Manager": "SWMTKN-1-m"}
     assert client.swarm.get_unlock_key() == {"UnlockKey": ""}
     with pytest.raises(APIError, match="already part of a swarm"):
         client.swarm.init()

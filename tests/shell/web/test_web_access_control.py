@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+import re
 import shutil
 import socket
 import ssl
@@ -60,13 +61,27 @@ def tcp(plain: tuple[WebHarness, int]) -> int:
     return plain[1]
 
 
-def test_plain_tcp_listener_requires_access_token_for_writes(tcp: int) -> None:
-    assert fetch(tcp, "GET", "/v1.44/nodes")[0] == 200
-    status, text = fetch(tcp, "POST", "/swarm/update?version=1")
-    assert status == 403
-    assert "this listener is read-only" in text
-    assert fetch(tcp, "DELETE", "/nodes/beta?force=1", Authorization="Bearer wrong")[0] == 403
-    assert fetch(tcp, "DELETE", "/nodes/beta?force=1", Authorization="Bearer open sesame")[0] == 200
+PUBLIC_READS = re.compile(
+    r"/(|_ping|version|info|metrics|events|swarm|(nodes|services|tasks|secrets|configs|networks|volumes)(/\{ref\})?"
+    r"|containers/\{ref\}/json|ui/(login|me|rights|pictures|\{name\}|shell/\{ticket\}|(why|metrics)/\{ref\}))"
+)
+
+
+def test_every_route_requires_access_token_except_public_reads(plain: tuple[WebHarness, int]) -> None:
+    web, tcp = plain
+    with BlockingClient(web.directory / "control.sock") as client:
+        client.services.create(service_spec("web", image="nginx"))
+        (task,) = client.tasks.list()
+    routes = {(each.method, each.resource.canonical) for each in web._app._runners[0].app.router.routes()}
+    for method, pattern in routes:
+        if pattern.startswith(("/{", "/ui/login")) or (method in {"GET", "HEAD"} and PUBLIC_READS.fullmatch(pattern)):
+            continue
+        path = re.sub(r"\{\w+\}", task.id if "/tasks/" in pattern else "web", pattern.replace("{number}", "1"))
+        for prefix in ("", "/v1.44"):
+            status, text = fetch(tcp, method, f"{prefix}{path}?service=web&stdout=1")
+            assert (status, "this listener is read-only" in text) == (403, True), (method, path)
+    for token, status in (("wrong", 403), ("open", 403), ("open sesame 2", 403), ("open sesame", 200)):
+        assert fetch(tcp, "DELETE", "/nodes/beta?force=1", Authorization=f"Bearer {token}")[0] == status
 
 
 def test_api_socket_replaces_empty_directory_left_by_docker_bind_mount(tmp_path: Path) -> None:
@@ -169,7 +184,6 @@ def test_streaming_response_is_aborted_without_final_chunk_on_error(plain: tuple
 def test_join_tokens_are_hidden_from_unauthenticated_requests(tcp: int) -> None:
     assert "JoinTokens" not in json.loads(fetch(tcp, "GET", "/swarm")[1])
     assert "JoinTokens" in json.loads(fetch(tcp, "GET", "/swarm", Authorization="Bearer open sesame")[1])
-    assert fetch(tcp, "GET", "/swarm/unlockkey")[0] == 403
 
 
 VALUE = "hush-hush"
@@ -194,10 +208,7 @@ def test_sensitive_spec_values_and_logs_require_bearer_token(plain: tuple[WebHar
     (redacted,) = json.loads(fetch(tcp, "GET", "/services")[1])
     assert redacted["Spec"]["Labels"] == {"tier": "front"}
     assert [line.partition("=")[0] for line in redacted["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"]] == ["PASSWORD"]
-    for path in ("/services/web/logs?stdout=1", "/ui/logs?service=web"):
-        status, text = fetch(tcp, "GET", path)
-        assert (status, "logs require its token" in text) == (403, True)
-    status, text = fetch(tcp, "GET", "/services/web", Authorization="Bearer open sesame")
+    _, text = fetch(tcp, "GET", "/services/web", Authorization="Bearer open sesame")
     assert text.count(VALUE) == 4
     assert fetch(tcp, "GET", "/services/web/logs?stdout=1", Authorization="Bearer open sesame")[0] == 200
 

@@ -65,6 +65,7 @@ class WebHarness:
         self.directory = directory
         self.docker_socket = str(directory / "docker.sock")
         self.server = ControlServer()
+        self.clock = SystemClock()
         self._node, self._methods = manager or (self.server.node, lambda bus: self.server.methods())
         self._thread = LoopThread()
         self._settings = WebSettings(
@@ -91,7 +92,7 @@ class WebHarness:
         )
         runtime = AppDependencies(
             process="web",
-            clock=SystemClock(),
+            clock=self.clock,
             ids=SeededIds(3),
             rng=random.Random(3),
             bus=client_bus,

@@ -87,10 +87,18 @@ def test_discovery_omits_unbound_port() -> None:
 def test_catch_all_never_receives_reserved_hostname(ports: list[str], owner: str | None) -> None:
     parsed = (build_spec("web", each).endpoint.ports[0] for each in ports)
     routes = [
-        Route(service_id=str(n), published_port=x.published_port, ingress=x.ingress) for n, x in enumerate(parsed)
+        Route(
+            service_id=str(n),
+            published_port=x.published_port,
+            ingress=x.ingress,
+            certificate=b"key",
+            certificate_nodes=("m",),
+        )
+        for n, x in enumerate(parsed)
     ]
     added = build_reserved_routes({"d.a.test": (80, 443)}, routes).values()
     assert {each.port_key for each in added} <= {each.port_key for each in routes}
+    assert all(each.certificate_nodes == ("m",) for each in added if each.certificate)
     hosts = VirtualHosts[str]()
     for route in (*routes, *added):
         settings = to_data_plane_route(route, "n", 1).settings

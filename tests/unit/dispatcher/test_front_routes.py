@@ -54,6 +54,7 @@ def test_http_redirect_route_records_whether_certificate_has_been_issued() -> No
     assert front.is_uncertified
     (front,) = build_port_80_routes((replace(SHOP, certificate=b"chain"),)).values()
     assert not front.is_uncertified
+    assert not front.certificate, "port 80 can be served by nodes that must not have the key"
 
 
 def test_only_ports_with_acme_certificates_get_http_redirect_route() -> None:

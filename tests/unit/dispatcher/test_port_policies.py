@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.health.ports import diagnose_port_policies
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
+from swarmbus.dispatcher.core.routing.route_policies import may_change_access
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
 from swarmbus.features.releases.core.rollout.limits import list_checked_ports
 from swarmbus.features.releases.records import ReleasePlan
@@ -337,3 +338,21 @@ def test_basic_auth_route_names_its_stack() -> None:
 def test_maintenance_remedy_names_app_command_unless_port_has_own_option(options: str, remedy: str) -> None:
     web = build_service(with_domains(build_spec(options), (), maintenance=True))
     assert [each.remedy for each in diagnose_port_policies(build_state(web), web)] == [remedy]
+
+
+def test_password_hashes_are_sent_only_to_nodes_serving_port() -> None:
+    service = build_service(build_spec("basic-auth=shop_users,node=node.id==edge"))
+    table = RouteTableBuilder(build_state(build_secret(), service, Node(id="edge"), Node(id="n"))).build_full_table()
+    assert [filter_table_for_node(table, x).routes[0].password_hashes for x in ("edge", "n")] == [{"ada": HASH}, {}]
+
+
+def test_login_service_must_match_in_case() -> None:
+    web, login = build_spec("forward-auth=shop_login:80"), build_spec("http", "SHOP_login", 9091)
+    table = RouteTableBuilder(build_state(build_service(web), build_service(login))).build_full_table()
+    assert not any(route.forward_auth_route for route in table.routes)
+
+
+def test_access_control_in_label_or_option_is_change_of_access() -> None:
+    public = build_service(build_spec())
+    for spec in (build_spec(allow="10.0.0.0/8"), build_spec("allow=10.0.0.0/8")):
+        assert may_change_access(public, replace(public, spec=spec))

@@ -22,6 +22,7 @@ from swarmbus.kit.model.objects import Cluster, Endpoint, Node, PortStatus, Secr
 from swarmbus.kit.model.specs import (
     Annotations,
     EndpointSpec,
+    HttpConfig,
     IngressConfig,
     NodeSpec,
     PortConfig,
@@ -295,7 +296,15 @@ def test_route_backend_is_marked_isolated_unless_task_uses_host_network(
     assert harness.route().backends[0].is_isolated is is_isolated
 
 
-@pytest.mark.parametrize("ingress", [IngressConfig(allow=("192.0.2.0/24",)), IngressConfig(addresses=("127.0.0.1",))])
+@pytest.mark.parametrize(
+    "ingress",
+    [
+        IngressConfig(allow=("192.0.2.0/24",)),
+        IngressConfig(addresses=("127.0.0.1",)),
+        IngressConfig(http=HttpConfig(basic_auth_secret="users")),
+        IngressConfig(http=HttpConfig(forward_auth="login:80")),
+    ],
+)
 def test_restricted_port_is_never_reached_directly(ingress: IngressConfig) -> None:
     harness = Harness(ingress)
     harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))

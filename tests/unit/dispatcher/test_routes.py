@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmbus.dispatcher.core.routing.routes import CONFIG_BYTES_MAX, RouteTableBuilder
+from swarmbus.gateway.core.load_balancing.route_table import RouteTableReplica
 from swarmbus.kit.model.ids import ClusterId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Cluster, Endpoint, RevokedCertificate, Secret, Service
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, PortConfig, SecretSpec, ServiceSpec
@@ -23,7 +24,8 @@ def state_with(cluster: Cluster) -> StoreState:
 
 
 def test_full_route_table_lists_all_revoked_node_keys() -> None:
-    assert RouteTableBuilder(state_with(cluster_with(b"a", b"b"))).build_full_table().revoked == (b"a", b"b")
+    table = RouteTableBuilder(state_with(cluster_with(b"a", b"b"))).build_full_table()
+    assert (table.revoked, set(RouteTableReplica().apply(table).removed_nodes)) == ((b"a", b"b"), {"gone"})
 
 
 def website(number: int) -> Service:
@@ -61,5 +63,6 @@ def test_route_update_includes_revoked_keys_only_when_they_change() -> None:
     table = builder.refresh(state)
     assert table is not None
     assert (table.full, table.revoked, table.epoch) == (False, (b"a", b"b"), builder.epoch)
+    assert set(table.removed_nodes) == {"gone"}
     builder.on_store_event(state, event)
     assert builder.refresh(state) is None

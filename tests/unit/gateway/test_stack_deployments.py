@@ -21,9 +21,23 @@ from swarmbus.kit.errors import (
     PermissionDenied,
     SwarmError,
 )
-from swarmbus.kit.messages import control, secrets_configs, volumes
+from swarmbus.kit.messages import control, extensions, logs, rebalance, secrets_configs, volumes
+from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId, ServiceId, SpecVersionId, TaskId, VolumeId
-from swarmbus.kit.model.objects import Config, Meta, Network, Object, Secret, Service, SpecVersion, Task, Volume
+from swarmbus.kit.model.objects import (
+    Cluster,
+    Config,
+    LocalVolume,
+    Meta,
+    Network,
+    Object,
+    Secret,
+    Service,
+    SpecVersion,
+    Task,
+    Volume,
+)
+from swarmbus.kit.model.objects_part import list_shared_resource_kinds
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
@@ -48,7 +62,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
-from swarmbus.kit.model.states import MountType, PublishMode
+from swarmbus.kit.model.states import LogStream, MountType, PublishMode
+from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
@@ -451,3 +466,49 @@ def test_task_events_follow_visibility_of_their_service() -> None:
         ("create", "service", False), ("create", "task", False),
     ]  # fmt: skip
     assert seen(event("remove", MINE), task(MINE)) == [("remove", "service", False), ("create", "task", False)]
+
+
+def test_task_events_stop_when_service_leaves_stack() -> None:
+    moved = replace(MINE, spec=replace(MINE.spec, annotations=named("prod", "www")))
+    task = event("create", Task(id=TaskId("t"), service_id=MINE.id, spec_version=1))
+    assert seen(event("update", moved, MINE), task) == [("remove", "service", False)]
+
+
+# -- replies
+
+
+def test_replies_omit_data_of_other_stacks() -> None:
+    def filter_reply(method: Any, **fields: Any) -> Any:
+        return RULES[method.name].filter_reply(StackScope(CI, INVENTORY), method.reply(**fields))
+
+    adopted, shared = replace(MINE, previous_spec=PROD.spec), named("prod", "www", **SHARED)
+    assert filter_reply(control.LIST_SERVICES, services=(adopted,)).services == (MINE,)
+    assert not StackScope(CI, INVENTORY).can_see(replace(PROD, spec=replace(PROD.spec, annotations=shared)))
+    cluster = Cluster(id="c", spec=ClusterSpec(auto_lock_managers=True))
+    assert filter_reply(control.GET_CLUSTER, cluster=cluster).cluster == Cluster(id="c")
+    held = LocalVolume(id="v", node_id="n", held=HeldVolume(name="site_lent"))
+    entry = volumes.LocalVolumeEntry(volume=held, used_by=("prod_www.1", "site_www.1"))
+    assert filter_reply(volumes.LIST_LOCAL_VOLUMES, volumes=(entry,)).volumes[0].used_by == ("site_www.1",)
+    owners = (("site_a", ""), ("site_lent", "prod_www"), ("prod_a", ""))
+    problems = tuple(volumes.VolumeProblem(volume=name, service=user, node="n", what="") for name, user in owners)
+    assert filter_reply(volumes.VOLUME_PROBLEMS, problems=problems).problems == problems[:1]
+
+
+def test_logs_of_removed_services_are_limited_to_own_stacks() -> None:
+    scope, rule = StackScope(CI, INVENTORY), RULES[logs.SUBSCRIBE.name]
+    selector = logs.LogSelector(include_removed=True, removed_refs=("prod_old",), stacks=("*",))
+    assert rule.check(scope, logs.SubscribeLogs(selector=selector)).selector.stacks == CI.stacks
+    line = logs.LogLine(task_id="t", node_id="n", service_id=MINE.id, timestamp=1.0, stream=LogStream.STDOUT, data=b"")
+    owners = ((MINE.id, ""), ("gone", "site"), ("gone", "prod"), ("gone", ""), (PROD.id, "site"))
+    lines = tuple(replace(line, service_id=service_id, stack=stack) for service_id, stack in owners)
+    assert rule.filter_reply(scope, logs.LogBatch(lines=lines)).lines == lines[:2]
+
+
+def test_requests_without_names_are_limited_to_own_stacks() -> None:
+    rule = RULES[rebalance.REBALANCE.name]
+    assert rule.check(StackScope(CI, INVENTORY), rebalance.RebalanceRequest()).services == (MINE.id,)
+    with pytest.raises(NotFound):
+        rule.check(StackScope(CI, ClusterObjectSnapshot(services=(PROD,))), rebalance.RebalanceRequest())
+    for kinds in ((), (*list_shared_resource_kinds(), "swarmbus-user")):
+        with pytest.raises(PermissionDenied):
+            check_request(extensions.LIST_RESOURCES, control.ListRequest(filters=control.Filters(kinds=kinds)))
