@@ -46,6 +46,7 @@ test-full: $(READY) ## as root: run every test, or resume on the same commit; SH
 explore: $(READY) ## run randomized tests with a fresh seed, and then check that the tests detect planted bugs
 	@SIM_SECONDS=$${SIM_SECONDS:-180} FUZZ_EXAMPLES=$${FUZZ_EXAMPLES:-200} $(BIN)/python -m tests.run explore $(ARGS)
 	@$(BIN)/python -m tests.mutations
+	@$(BIN)/python -m tests.mutations --guards
 
 test-deps: $(READY) ## as root: install the system packages that the tests need; ONLY=ci omits those of `test-full`
 	@./tools/test-deps "$(VENV)" $(ONLY)

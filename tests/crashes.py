@@ -17,13 +17,19 @@ from typing import Any
 
 import pytest
 
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.errors import AlreadyExists, Internal, InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.runtime.log import Field, Log
 from tests.sim.loop import PARTY
 from tests.support.paths import ROOT
 
 EXTERNAL_ERRORS = (SwarmError, OSError, EOFError, sqlite3.OperationalError)
 """A process may exit with these because a test killed its peer or filled its disk."""
+INTERNAL_ERRORS = (
+    *(FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError, PermissionError),
+    *(AlreadyExists, Internal, InvalidArgument, NotFound),
+)
+"""The subclasses of those errors that neither cause explains."""
+_GROUP_MARGIN = re.compile(r"^ +(?:\| ?|\+ Exception Group )", re.MULTILINE)
 _TRACEBACK = "Traceback (most recent call last):\n"
 _CHAIN_LINKS = ("another exception occurred:\n\n", "the following exception:\n\n")
 _FRAMES_AND_ERROR = re.compile(r"(?: .*\n)+([A-Za-z_][\w.]*)(?::.*)?$", re.MULTILINE)
@@ -67,7 +73,7 @@ def check_log(log: str) -> None:
 def find_crashes(log: str) -> list[str]:
     """Return the tracebacks of bugs in swarmbus code, each with the line before it."""
     crashes, message = _PROXY_FAULT.findall(log), ""
-    for before, rest in pairwise(log.split(_TRACEBACK)):
+    for before, rest in pairwise(_GROUP_MARGIN.sub("", log).split(_TRACEBACK)):
         if not before.endswith(_CHAIN_LINKS):
             message = before.rstrip("\n").rpartition("\n")[2]
         trace = _FRAMES_AND_ERROR.match(rest)
@@ -79,17 +85,24 @@ def find_crashes(log: str) -> list[str]:
 
 def _is_bug(error_name: str) -> bool:
     kind = pydoc.locate(error_name)
-    return not isinstance(kind, type) or (issubclass(kind, Exception) and not issubclass(kind, EXTERNAL_ERRORS))
+    if not isinstance(kind, type) or issubclass(kind, INTERNAL_ERRORS):
+        return True
+    # Each member of a group has its own traceback.
+    return issubclass(kind, Exception) and not issubclass(kind, (*EXTERNAL_ERRORS, ExceptionGroup))
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)  # Other plugins must see the changed outcome.
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     check_log(dict(report.sections).get(f"Captured stderr {report.when}", ""))  # Child processes inherit the stream.
     expected = [text for marker in item.iter_markers("crashes") for text in marker.args]
     crashes = [_crashes.popleft() for _ in range(len(_crashes))]
     if unexpected := [crash for crash in crashes if not any(text in crash for text in expected)]:
-        if report.failed:
+        if call.excinfo is not None and call.excinfo.errisinstance(pytest.xfail.Exception):
+            call.excinfo = None  # Otherwise, pytest would report an expected failure.
+        if report.failed and call.excinfo is not None:
             report.sections.append(("unexpected crash", unexpected[0]))
         else:
             report.outcome, report.longrepr = "failed", f"unexpected crash: {unexpected[0]}"

@@ -32,6 +32,7 @@ def database(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicatedDat
         yield database
 
 
+@pytest.mark.ci
 def test_isolated_primary_is_replaced_and_restore_after_failover_has_every_row(database: ReplicatedDatabase) -> None:
     with saving_logs(database):
         # The restore must cross the failover, so the base backup must precede it.

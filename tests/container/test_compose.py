@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
 from tests.support.third_party.docker_engine import DockerEngine, docker_engine, missing
 from tests.support.third_party.python_image import BASE_IMAGE, make_base_image
@@ -107,6 +108,7 @@ def cluster() -> Iterator[Cluster]:
         made = Cluster(engine)
         try:
             yield made
+            check_log(made.compose("logs", "--no-color", "--no-log-prefix"))
         finally:
             made.compose("down", "-v", "-t", "1", "--remove-orphans")
 

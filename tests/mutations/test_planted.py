@@ -15,11 +15,6 @@ from tests.mutations.tree_copy import create_environment
 from tests.support.seeds import SIMULATOR_TESTS, saved_seeds
 
 BUGS = (*PLANTED, *GUARDS, *REGRESSIONS, *DATA_SAFETY)
-BUGS_MIN = 40
-
-
-def test_mutation_suite_has_at_least_forty_planted_bugs() -> None:
-    assert len(PLANTED) >= BUGS_MIN
 
 
 def test_every_mutation_patch_applies_to_current_source() -> None:

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,10 @@ def test_other_text():
 def test_declared():
     crash()
 
+def test_expected_failure():
+    crash()
+    pytest.xfail("another defect")
+
 def test_innocent():
     pass
 """
@@ -74,24 +79,37 @@ def format_trace(error: str, file: str = "/opt/swarmbus/agent/shell/app.py") -> 
     return f'Traceback (most recent call last):\n  File "{file}", line 1, in serve\n    work()\n{error}\n'
 
 
+def format_group(error: Exception) -> str:
+    program = compile("raise error", "/opt/swarmbus/agent/shell/app.py", "exec")
+    with pytest.raises(type(error)):
+        exec(program, {"error": error})
+    with pytest.raises(ExceptionGroup) as raised:
+        exec(program, {"error": ExceptionGroup("unhandled errors in a TaskGroup", [error])})
+    return "".join(traceback.format_exception(raised.value))
+
+
 def test_only_tests_with_undeclared_crash_fail(tmp_path: Path) -> None:
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.crashes"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "COLUMNS": "200"}
     output = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False).stdout
     failed = set(re.findall(r"::test_(\w+) - unexpected crash", output))
-    assert failed == {"hidden_record", "teardown", "unhandled_task", "child", "node", "other_text"}, output
-    assert "5 failed, 3 passed" in output
+    expected = {"hidden_record", "teardown", "unhandled_task", "child", "node", "other_text", "expected_failure"}
+    assert failed == expected, output
+    assert "6 failed, 3 passed" in output
 
 
 @pytest.mark.parametrize(
     "log",
     [
         RECORD + format_trace("AssertionError"),
+        RECORD + format_trace("FileNotFoundError: [Errno 2] No such file or directory"),
+        RECORD + format_group(KeyError("a")),
         RECORD + format_trace("sqlite3.ProgrammingError: closed"),
         RECORD + format_trace("OSError: gone") + CHAIN + format_trace("KeyError: 'a'"),
         "ERROR gateway n1 plane: proxied connections dropped because of an internal error count=1\n",
     ],
+    ids=["assertion", "missing-file", "group", "library", "chain", "proxy"],
 )
 def test_bug_in_log_is_found(log: str) -> None:
     assert len(find_crashes(f"INFO before\n{log}INFO after\n")) == 1
@@ -102,9 +120,11 @@ def test_bug_in_log_is_found(log: str) -> None:
     [
         RECORD + format_trace("OSError: [Errno 28] No space left on device"),
         RECORD + format_trace("KeyError: 'a'") + CHAIN + format_trace("swarmbus.kit.errors.Unavailable: gone"),
+        RECORD + format_group(ConnectionResetError()),
         format_trace("KeyboardInterrupt"),
         format_trace("KeyError: 'a'", file="/srv/shop/app.py"),
     ],
+    ids=["full-disk", "chain", "group", "interrupt", "application"],
 )
 def test_external_error_in_log_is_no_bug(log: str) -> None:
     assert not find_crashes(f"INFO before\n{log}INFO after\n")

@@ -19,6 +19,7 @@ from typing import Self
 
 from swarmbus.kit.runtime.host.system_commands import find_command_path
 from tests.support.hosts.ports import free_port
+from tests.crashes import check_log
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.waiting import scaled, wait_until
 
@@ -146,6 +147,10 @@ class SshMachine:
 
     def power_off(self) -> None:
         """Kill all of the host's processes. Idempotent."""
+        if self._process.poll() is None:
+            for pattern in ("var/lib/swarmbus*.log", "run/home/.local/state/swarmbus*.log", "run/unit/journal"):
+                for log in self.path("/").glob(pattern):
+                    check_log(log.read_text())
         self._process.send_signal(signal.SIGKILL)
         self._process.wait(scaled(20))
 

@@ -21,6 +21,7 @@ import pytest
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.operations.provision.add_node import build_archive
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
+from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import SWARMCTL, clean_environment, processes_of, run_supervisor
 from tests.support.paths import ROOT
@@ -169,6 +170,8 @@ class InstalledSwarm:
                 run_supervisor("down", "--tasks", "--state-dir", str(self.state_dir(name)), timeout_s=90.0)
             shutil.rmtree(TaskFileStore.of(self.state_dir(name)).base_directory, ignore_errors=True)
         assert not processes_of(self._directory), "the nodes left processes running"
+        for log in self._directory.glob("*.log"):
+            check_log(log.read_text())
         shutil.rmtree(self._directory)
 
     def state_dir(self, name: str) -> Path:
