@@ -1,4 +1,9 @@
-"""Maps a seed to its scenario, so that the seed alone reproduces a run."""
+"""Maps a seed to its scenario, so that the seed alone reproduces a run.
+
+Each of the four workloads gets every fourth run, and every third run includes an upgrade. Scaling runs don't cover CPU,
+memory, or queue targets. In volume runs, stand-ins replace the database, restic, and the transfer between nodes. They
+don't cover Docker volumes, backup hooks, backups that are stored on a node, or mixed versions.
+"""
 
 from __future__ import annotations
 
