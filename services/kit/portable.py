@@ -87,7 +87,7 @@ def spawn_in_new_session(
     argv: Sequence[str],
     environment: Mapping[str, str],
     *,
-    file_actions: Sequence[tuple[Any, ...]] = (),
+    file_actions: Sequence[tuple[Any, ...]],
     setsigdef: Iterable[int] = (),
 ) -> int:
     """Call ``posix_spawn`` with ``setsid`` and no blocked signals. The file actions can open and duplicate files."""

@@ -82,9 +82,7 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
     return with_app_variables(spec, {x: value for x, value in variables.environment.items() if x != PERSISTENT_PATHS})
 
 
-def add_settings(
-    specs: Sequence[ServiceSpec], variables: AppVariables, admin_only: AdminOnly = HOST_ACCESS_ONLY
-) -> list[ServiceSpec]:
+def add_settings(specs: Sequence[ServiceSpec], variables: AppVariables, admin_only: AdminOnly) -> list[ServiceSpec]:
     """Return a stack's specs with the domains and the maintenance mode of its site.
 
     Raises PermissionDenied if that changes an admin-only site, and no admin has set one of them.

@@ -325,7 +325,7 @@ async def show_usage_passes(label: str, sources: list[UsageSource]) -> None:
         task_id(number): build_entry(number, SimpleNamespace(locate_usage=partial(asyncio.sleep, 0, source)))
         for number, source in enumerate(sources)
     }
-    monitor = TaskUsageMonitor(SystemClock(), entries, driver_timeout_s=DEADLINE_S)
+    monitor = TaskUsageMonitor(SystemClock(), entries, driver_timeout_s=DEADLINE_S, kills_file=None)
     await monitor.measure()
     total, on_loop = [], []
     for _ in range(7):

@@ -190,7 +190,7 @@ def _save_full_history(leader: SwarmNode, ids: Sequence[ServiceId]) -> None:
         SeriesCopy(service_id=each, end=int(now // STEP_S), rings=rings, totals=(b"",) * len(RINGS), marks=marks)
         for each in ids
     ]
-    key = load_key(leader.state_dir / "certificates" / KEY_FILE)
+    key = load_key(leader.state_dir / "certificates" / KEY_FILE, unlock_keys=())
     save_history(
         DispatcherSettings(state_dir=leader.state_dir).metrics_history_path, key.secret, bytes(SALT_BYTES), copies
     )

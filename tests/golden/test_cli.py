@@ -185,7 +185,7 @@ def test_service_inspect_output_matches_golden_file() -> None:
 
 
 def test_node_inspect_output_matches_golden_file() -> None:
-    check_golden("cli/node-inspect.txt", text(format_node_details(nodes()[0])))
+    check_golden("cli/node-inspect.txt", text(format_node_details(nodes()[0], relay=None)))
 
 
 def test_task_inspect_output_matches_golden_file() -> None:

@@ -57,7 +57,9 @@ class Archive(NamedTuple):
         backups = [
             BaseBackup(id="", start_lsn=x, end_lsn=x, finished_at=self.commits[x][0], size_bytes=1) for x in self.bases
         ]
-        return find_coverage(backups, [WalRun(first_segment=0, last_segment=last.lsn, last_commit=last)], 1)
+        return find_coverage(
+            backups, [WalRun(first_segment=0, last_segment=last.lsn, last_commit=last)], 1, wal_bytes=0
+        )
 
     def list_periods(self) -> tuple[Period, ...]:
         return tuple(each.period for each in self.survey().spans)
@@ -142,7 +144,17 @@ class World:
             self.behind.remove(self.volume)
             self.instance_doubts.append((disk.serving, min((x.at for x in archive.bookmarks), default=0.0), self.now))
         series = [each for each in self.snapshots if each.series == self.volume]
-        lineage, bookmarks = plan_backup(group_branches(series), archive.bookmarks, token, self.now)
+        lineage, bookmarks = plan_backup(
+            group_branches(series),
+            archive.bookmarks,
+            token,
+            self.now,
+            destination="",
+            is_empty=False,
+            was_empty=False,
+            may_adopt=True,
+            supersedes_all=False,
+        )
         disk.archives[self.volume] = archive._replace(bookmarks=bookmarks)
         tags = CopyTags(
             engine=Engine.POSTGRES,

@@ -65,7 +65,7 @@ def build_node_exit(cause: ReasonCode) -> Exit:
     return Exit(message=format_reason(Reason(code=cause)))
 
 
-def exit_from_code(code: int, *, oom_killed: bool, finished_at: float, message: str = "") -> Exit:
+def exit_from_code(code: int, *, oom_killed: bool, finished_at: float, message: str) -> Exit:
     """Build an ``Exit`` from a shell-style exit code, in which 128 + n means that signal n killed the task.
 
     ``oom_killed`` means that the kernel's OOM killer killed one of the task's processes, which may have been a

@@ -239,9 +239,9 @@ class TaskStateMachine:
         *,
         desired: TaskState,
         status: TaskStatus,
-        handle: Handle | None = None,
-        writes: bool = False,
-        prepares_late: bool = False,
+        handle: Handle | None,
+        writes: bool,
+        prepares_late: bool,
     ) -> None:
         """Create the state machine.
 

@@ -171,9 +171,7 @@ class EnvVarTemplateScope(Names):
                 return self.scope.call_function(name, arguments)
 
 
-def expand_spec_templates(
-    container: ContainerSpec, scope: SpecTemplateScope, budget: Budget | None = None
-) -> ContainerSpec:
+def expand_spec_templates(container: ContainerSpec, scope: SpecTemplateScope, budget: Budget | None) -> ContainerSpec:
     """Return the spec with its templates expanded. Raises TemplateError."""
     sources, others = mount_source_template_limits(), budget or spec_template_limits()
 

@@ -208,7 +208,7 @@ class EngineMounts:
 
 
 def find_foreign_container(
-    volume: str, directory: str, containers: Iterable[ForeignContainer], host: str, *, counts_readers: bool = False
+    volume: str, directory: str, containers: Iterable[ForeignContainer], host: str, *, counts_readers: bool
 ) -> VolumeWait | None:
     """Return the wait for a container that may write to the volume in ``directory``, or None if there is none.
 

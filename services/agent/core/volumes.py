@@ -108,7 +108,7 @@ class VolumeStateMachine(Struct):
         ]
         return min(waits, default=None)
 
-    def on_step_succeeded(self, volume_id: VolumeId, step: SetupOrTeardown, path: str = "") -> None:
+    def on_step_succeeded(self, volume_id: VolumeId, step: SetupOrTeardown, path: str) -> None:
         held = self._volumes[volume_id]
         held.busy, held.attempts, held.retry_at = False, 0, 0.0
         held.path = path

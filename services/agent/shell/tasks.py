@@ -150,7 +150,7 @@ class TaskRunner:
 
     # -- called by the app --
 
-    async def resume_stored_tasks(self, stored: tuple[StoredTask, ...], *, has_rebooted: bool = False) -> None:
+    async def resume_stored_tasks(self, stored: tuple[StoredTask, ...], *, has_rebooted: bool) -> None:
         """Resume managing the tasks that a previous agent process stored, using the state that the drivers found for
         them.
         """

@@ -60,7 +60,7 @@ class TaskUsageMonitor:
         tasks: Mapping[TaskId, ManagedTask],
         *,
         driver_timeout_s: float = DRIVER_CALLS_TIMEOUT_S,
-        kills_file: Path | None = None,
+        kills_file: Path | None,
     ) -> None:
         self._clock = clock
         self._driver_timeout_s = driver_timeout_s

@@ -130,7 +130,7 @@ class VolumeCopyController:
         copied: VolumeCopy,
         copies: VolumeCopyContext,
         *,
-        is_background: bool = False,
+        is_background: bool,
     ) -> None:
         self._id = bundle.id
         self._bundle = bundle

@@ -77,7 +77,7 @@ def plan_cluster_bootstrap(
 
 
 def plan_node_creation(
-    signed: SignedNodeCertificate, *, availability: Availability, remote_addr: str, spent: Cluster | None = None
+    signed: SignedNodeCertificate, *, availability: Availability, remote_addr: str, spent: Cluster | None
 ) -> tuple[Op, ...]:
     """Return the store operations that create a node.
 

@@ -87,7 +87,7 @@ class AcmeUnavailable(Exception):
 
 
 class AcmeRejected(Exception):
-    def __init__(self, text: str, kind: str, retry_after_s: float = 0.0) -> None:
+    def __init__(self, text: str, kind: str, retry_after_s: float) -> None:
         super().__init__(text)
         self.kind = kind
         """The ACME error type (RFC 8555, section 6.7)."""

@@ -21,9 +21,7 @@ async def check_firewall_forwarding(*, has_ipv6: bool) -> Iterator[DiagnosticFin
     return blocked_forwarding_findings(msgspec.json.decode(output)["nftables"], has_ipv6=has_ipv6)
 
 
-def blocked_forwarding_findings(
-    ruleset: list[dict[str, Any]], *, has_ipv6: bool = False
-) -> Iterator[DiagnosticFinding]:
+def blocked_forwarding_findings(ruleset: list[dict[str, Any]], *, has_ipv6: bool) -> Iterator[DiagnosticFinding]:
     """Yield a finding for any forwarding that swarmbus itself blocks, and for each chain that blocks its tasks."""
     for devices in (each["set"].get("elem", []) for each in ruleset if each.get("set", {}).get("table") == FORWARDING):
         if len(devices) > 1:

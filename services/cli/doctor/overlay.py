@@ -102,7 +102,7 @@ def check_overlay_status(status: OverlayStatus) -> Iterator[DiagnosticFinding]:
 
 
 def check_peer_connectivity(
-    peers: tuple[OverlayPeer, ...], now: float, unreachable: tuple[str, ...] = ()
+    peers: tuple[OverlayPeer, ...], now: float, unreachable: tuple[str, ...]
 ) -> Iterator[DiagnosticFinding]:
     """Check the handshakes, unless the probes of a node behind NAT, which are more recent, found ``unreachable`` nodes."""
     diagnose = suggest("run ", swarmctl("why"), " on a manager for the cause")

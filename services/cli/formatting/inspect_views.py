@@ -149,7 +149,7 @@ def _list_site_fields(node: Node, relay: Node | None) -> list[Field]:
     ]
 
 
-def format_node_details(node: Node, relay: Node | None = None) -> list[str]:
+def format_node_details(node: Node, relay: Node | None) -> list[str]:
     from swarmbus.cli.formatting.spec_views import format_resource_fields  # noqa: PLC0415 - slow to import, because it loads the table of all service settings
 
     manager: list[Field] = []

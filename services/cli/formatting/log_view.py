@@ -41,9 +41,9 @@ class TaskLogPrinter:
         nodes: Mapping[NodeId, str],
         timestamps: bool,
         raw: bool,
-        as_json: bool = False,
-        resolve: bool = True,
-        requests: bool = False,
+        as_json: bool,
+        resolve: bool,
+        requests: bool,
     ) -> None:
         self.incomplete = False
         """True if any node failed to return its logs."""

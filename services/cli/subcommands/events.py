@@ -102,7 +102,7 @@ def _update_name_lookups(changed: Object, nodes: dict[NodeId, str], services: di
 
 
 def format_event_line(
-    change: ObjectChange, nodes: Mapping[NodeId, str], services: Mapping[ServiceId, str], *, for_script: bool = True
+    change: ObjectChange, nodes: Mapping[NodeId, str], services: Mapping[ServiceId, str], *, for_script: bool
 ) -> str:
     """Format an event: version, time, object, action, and resulting state."""
     changed, actor = change.object, format_actor(change.actor, nodes, change.account, for_script=for_script)

@@ -73,9 +73,9 @@ def format_transaction_lines(
     step: ObjectEvents,
     nodes: Mapping[NodeId, str],
     *,
-    is_short: bool = False,
-    no_trunc: bool = False,
-    for_script: bool = True,
+    is_short: bool,
+    no_trunc: bool,
+    for_script: bool,
 ) -> Iterator[str]:
     """Yield the lines of one transaction: the time and actor, then each object's changes."""
     actor = format_actor(step.actor, nodes, step.account, for_script=for_script) or "unknown"
@@ -88,7 +88,7 @@ def format_transaction_lines(
             yield f"        {change}"
 
 
-def format_field_changes(event: ObjectEvent, *, is_short: bool = False, no_trunc: bool = False) -> list[str]:
+def format_field_changes(event: ObjectEvent, *, is_short: bool, no_trunc: bool) -> list[str]:
     """Return one line for each field that an update changed, in the form ``path: before → after``."""
     old, new = _decode_event_object(event, event.old), _decode_event_object(event, event.object)
     if old is None or new is None or event.action != "update":

@@ -155,7 +155,7 @@ def _add_rollback_arguments(parser: CommandParser) -> None:
 
 
 async def _start_rollback(
-    context: Context, before: Service, *, restore_volumes: bool = False, drop_settings: bool = False
+    context: Context, before: Service, *, restore_volumes: bool = False, drop_settings: bool
 ) -> Service:
     """Roll a service back, and warn if that changes its data, or keeps it instead."""
     from swarmbus.kit.model.port_protections import describe_kept_protections  # noqa: PLC0415 - slow to import

@@ -169,7 +169,7 @@ def _format_task_counts(service: Mapping[str, Any]) -> str:
     return f"{service['running']}/{service['desired']}{done}"
 
 
-def render_as_plain_text(dashboard: DashboardState, *, width: int, table_width: int | None = None) -> Iterator[str]:
+def render_as_plain_text(dashboard: DashboardState, *, width: int, table_width: int | None) -> Iterator[str]:
     """Yield the whole view as plain text, omitting empty columns."""
     yield "".join(segment.text for segment in format_cluster_headline(dashboard))
     yield from (line.text for line in format_issue_lines(dashboard))

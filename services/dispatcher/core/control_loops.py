@@ -62,7 +62,7 @@ class LoopsPart(FeaturePart, frozen=True, kw_only=True):
     loops: tuple[FeatureLoop, ...]
 
 
-def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> tuple[ControlLoop, ...]:
+def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...]) -> tuple[ControlLoop, ...]:
     """Create the control loops for one leadership term.
 
     The loops in ``first`` run before the others, and apply the status reports of nodes and tasks.

@@ -71,7 +71,7 @@ class RoutingTablePublisher:
         *,
         wake: Callable[[], None],
         release: Callable[[Task], None],
-        is_deferred: bool = False,
+        is_deferred: bool,
     ) -> None:
         """Call ``wake`` to request a call to ``flush``, and ``release`` to send a task's withheld shutdown to its node.
 

@@ -70,7 +70,7 @@ def format_kit(kit: Kit) -> str:
     return f"{_INSTRUCTIONS}\nSWARMBUS RECOVERY KIT {_VERSION}:\n{body}\n:END\n"
 
 
-def parse_kit(text: str, name: str = "the text") -> Kit:
+def parse_kit(text: str, name: str) -> Kit:
     """Return the kit in a text. Raises InvalidArgument, whose message has nothing of the text."""
     found = set(_KIT.findall(_IGNORED.sub("", text)))
     if not found:

@@ -142,7 +142,7 @@ def format_consistency_remedy(
     )
 
 
-def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "", *, is_cluster: bool = False) -> Remedy:
+def format_branch_remedy(volume: str, snapshot_id: str, repository: str = "", *, is_cluster: bool) -> Remedy:
     """Return the remedy for another open branch, whose head is ``snapshot_id``."""
     name, database = volume.rpartition("/")[2], repository.removesuffix(DATABASE_REPOSITORY_SUFFIX)
     source = select_job("--from", is_cluster=is_cluster)

@@ -393,7 +393,7 @@ class DataPlaneWorker:
             self._loop.stop()
 
 
-def _build_backend_target(end: BackendEndpoint, settings: PortSettings, run_dir: str = "") -> BackendTarget:
+def _build_backend_target(end: BackendEndpoint, settings: PortSettings, run_dir: str) -> BackendTarget:
     return BackendTarget(
         end.task_id,
         end.addr,

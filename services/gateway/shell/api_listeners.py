@@ -56,7 +56,7 @@ class ApiRequestAuthorizer:
         proxy: ApiProxy,
         clock: Clock,
         request_timeout_s: float,
-        note_use: Callable[[User, UserSession | None], None] = lambda *_: None,
+        note_use: Callable[[User, UserSession | None], None],
     ) -> None:
         """``note_use`` is called with the user and session each time that a user's request is authorized."""
         self._endpoint = endpoint

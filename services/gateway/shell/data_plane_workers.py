@@ -77,14 +77,14 @@ class DataPlaneWorkerPool:
         orphan_s: float,
         clock: Clock,
         confirmed: Confirmed,
-        node_id: str = "",
-        cluster_id: str = "",
-        mesh_port: int = 0,
+        node_id: str,
+        cluster_id: str,
+        mesh_port: int,
         reserved_ports: frozenset[str] = frozenset(),
         on_problems_changed: Callable[[], None] = lambda: None,
-        on_held_clients: Callable[[messages.HeldClientsReport], None] = lambda _: None,
+        on_held_clients: Callable[[messages.HeldClientsReport], None],
         silent_s: float = SILENT_S,
-        access_log: Path | None = None,
+        access_log: Path | None,
     ) -> None:
         """Prepare to manage ``workers`` worker processes.
 

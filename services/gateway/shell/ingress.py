@@ -88,14 +88,14 @@ class IngressController:
     def __init__(
         self,
         revoked: Callable[[frozenset[bytes]], None],
-        mesh_port: Callable[[], int] = lambda: 0,
-        kernel: Callable[[], KernelForwardingStatus] = KernelForwardingStatus,
-        health: Callable[[], DataPlaneHealth] = DataPlaneHealth,
+        mesh_port: Callable[[], int],
+        kernel: Callable[[], KernelForwardingStatus],
+        health: Callable[[], DataPlaneHealth],
         *,
-        serves_discovery: bool = False,
-        external_ports: Callable[[], tuple[str, ...]] = tuple,
-        host: str = "",
-        localize: Callable[[routes.Route], routes.Route] = lambda route: route,
+        serves_discovery: bool,
+        external_ports: Callable[[], tuple[str, ...]],
+        host: str,
+        localize: Callable[[routes.Route], routes.Route],
     ) -> None:
         """``revoked`` is called with the public keys of removed nodes.
 

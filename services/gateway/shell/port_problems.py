@@ -14,7 +14,7 @@ LOSS_REPORTED_S = 600.0
 
 
 class PortProblemTracker:
-    def __init__(self, clock: Clock, changed: Callable[[], None], node_id: str = "") -> None:
+    def __init__(self, clock: Clock, changed: Callable[[], None], node_id: str) -> None:
         """``changed`` is called when the list of problems in ``found`` changes."""
         self._node_id = node_id
         self.found: tuple[PortProblem, ...] = ()
@@ -60,7 +60,7 @@ def collect_port_problems(
     closed: Mapping[str, str],
     unserved: Sequence[Mapping[str, str]],
     lost: str,
-    refusing: Container[str] = (),
+    refusing: Container[str],
 ) -> tuple[PortProblem, ...]:
     """Return the problems with published ports, starting with any that affect the whole node.
 

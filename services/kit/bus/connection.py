@@ -121,7 +121,7 @@ class Connection(Channel):
         except TimeoutError:
             raise DeadlineExceeded(f"{method.name} took too long", _TIMED_OUT) from None
 
-    async def call_raw(self, name: str, body: bytes, *, timeout_s: float | None, meta: Meta | None = None) -> bytes:
+    async def call_raw(self, name: str, body: bytes, *, timeout_s: float | None, meta: Meta | None) -> bytes:
         """Make a call with an encoded body, for proxies. ``timeout_s=None`` sets no deadline."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         call = self._start_call(name, body, partial(resolve_future, future), timeout_s=timeout_s, meta=meta)

@@ -22,7 +22,7 @@ ItemT = TypeVar("ItemT", bound=Value)
 
 
 class InputLimitingMethodTable(Table):
-    def __init__(self, clock: Clock, *, trusted: bool = False) -> None:
+    def __init__(self, clock: Clock, *, trusted: bool) -> None:
         super().__init__(trusted=trusted)
         self._clock = clock
 

@@ -22,7 +22,7 @@ BIAS = 0.001
 
 
 class WeightedManagerSelector:
-    def __init__(self, peers: Iterable[ManagerPeer] = ()) -> None:
+    def __init__(self, peers: Iterable[ManagerPeer]) -> None:
         self._peers: dict[NodeId, ManagerPeer] = {}
         self._weights: dict[NodeId, float] = {}
         self.replace(peers)

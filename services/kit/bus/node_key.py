@@ -57,7 +57,7 @@ def is_key_file_encrypted(path: Path) -> bool:
     return path.exists() and is_encrypted(path.read_bytes())
 
 
-def load_key(path: Path, unlock_keys: tuple[bytes, ...] = ()) -> NodeKey:
+def load_key(path: Path, unlock_keys: tuple[bytes, ...]) -> NodeKey:
     """Load the key. Raises FileNotFoundError, DataLoss, or FailedPrecondition if no unlock key decrypts it."""
     content = path.read_bytes()
     if is_encrypted(content):
@@ -71,7 +71,7 @@ def load_key(path: Path, unlock_keys: tuple[bytes, ...] = ()) -> NodeKey:
     return _to_node_key(key)
 
 
-def save_key(path: Path, key: NodeKey, unlock_keys: tuple[bytes, ...] = ()) -> None:
+def save_key(path: Path, key: NodeKey, unlock_keys: tuple[bytes, ...]) -> None:
     """Replace the key file. Each of the unlock keys decrypts it. Without any, the key is stored in plaintext."""
     content = b"".join(
         encrypt_keys(key.secret, unlock_key, secrets.token_bytes(NONCE_BYTES)) for unlock_key in unlock_keys

@@ -133,7 +133,7 @@ def with_blocked_ports(
     return address
 
 
-def describe_address(address: PublishedAddress, subject: str, *, is_ready: bool = True) -> str:
+def describe_address(address: PublishedAddress, subject: str, *, is_ready: bool) -> str:
     """Return a sentence, without a final period, that states where ``subject`` can be reached."""
     port, verb = address.port, "is published" if address.is_unchecked else "is available"
     verb = verb if is_ready else "will be available"

@@ -156,7 +156,7 @@ async def choose_push_stack(context: Context, image: str) -> str:
 PushedImage = tuple[tuple[str, ...], RegistryImage]
 
 
-async def push_image(context: Context, image: str, *names: str, stack: str = "") -> PushedImage:
+async def push_image(context: Context, image: str, *names: str, stack: str) -> PushedImage:
     """Push an image to the cluster. Return the cluster's reference for each of its names, and the resolved image.
 
     If ``stack`` is given, the image belongs to that stack. Raises a SwarmError.
@@ -179,7 +179,7 @@ async def upload_image(
     source: _Source,
     *,
     notify: Callable[[Container[str] | None], None] = _ignore_notification,
-    stack: str = "",
+    stack: str,
 ) -> tuple[int, str]:
     """Upload an image to the cluster's image store. Return the port at which nodes pull it, and its digest.
 
@@ -304,7 +304,7 @@ def _get_single_image_reference(image: str, image_id: str) -> str:
     return image if tag or digest or image_id.startswith(f"sha256:{image}") else f"{image}:{image_names.DEFAULT_TAG}"
 
 
-def build_cluster_image_reference(image: str, port: int, stack: str = "") -> str:
+def build_cluster_image_reference(image: str, port: int, stack: str) -> str:
     repository, tag, _ = image_names.split_image(image)
     repository = repository.removeprefix(f"{image_names.parse_registry_host(image)}/")
     repository = f"{image_names.encode_stack_name(stack)}/{repository}" if stack else repository

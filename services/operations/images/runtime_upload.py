@@ -80,7 +80,7 @@ async def upload_runtime_image(
     paths: Mapping[str, Path],
     fetch_packages: Callable[[Container[str]], Awaitable[None]],
     *,
-    stack: str = "",
+    stack: str,
 ) -> int:
     """Upload an image unless a node has it, and return the port of the image store. Raises a SwarmError.
 
@@ -102,9 +102,7 @@ async def upload_runtime_image(
 
 
 @contextmanager
-def open_runtime_archive(
-    image: RuntimeImage, paths: Mapping[str, Path], held: Container[str] = ()
-) -> Iterator[IO[bytes]]:
+def open_runtime_archive(image: RuntimeImage, paths: Mapping[str, Path], held: Container[str]) -> Iterator[IO[bytes]]:
     """Provide the image in the ``docker save`` format. Each package in ``held`` is only a link to its digest."""
     config, layers = _get_blob_path(image.compute_id()), []
     with TemporaryFile() as file:

@@ -55,7 +55,7 @@ def describe_interpreter(program: Path) -> Interpreter:
     return Interpreter(program, target)
 
 
-def ensure_interpreter(request: str, *, retries: int = 3) -> Interpreter:
+def ensure_interpreter(request: str, *, retries: int) -> Interpreter:
     """Return an interpreter that satisfies a request, installing it if necessary. Raises UvFailed."""
     if (found := find_interpreter(request)) is None:
         _install(retries, request)
@@ -81,7 +81,7 @@ def install_newest_patch(interpreter: Interpreter) -> None:
         _install(1, max(newer)[1])
 
 
-def ensure_interpreter_directory(interpreter: Interpreter, architecture: str, *, retries: int = 3) -> Path:
+def ensure_interpreter_directory(interpreter: Interpreter, architecture: str, *, retries: int) -> Path:
     """Return the directory of the same interpreter for Linux nodes, installed next to the local one. Raises UvFailed.
 
     If ``architecture`` is empty, return the local interpreter's directory.

@@ -114,7 +114,7 @@ class _Findings(NamedTuple):
 
 
 def check_reachability(
-    new: NewNode, nodes: Sequence[Node], report: Callable[[str], None], defer: Callable[[str], None] | None = None
+    new: NewNode, nodes: Sequence[Node], report: Callable[[str], None], defer: Callable[[str], None] | None
 ) -> None:
     """Report the connections that don't work. Raises FailedPrecondition if the new node would be unable to join.
 

@@ -53,7 +53,7 @@ _PACKAGE_BYTES_MAX = 512 << 20
 
 
 async def discover_node_hosts(
-    context: Context, refs: Sequence[str], *, user: str, package: str, targets: Sequence[str] = ()
+    context: Context, refs: Sequence[str], *, user: str, package: str, targets: Sequence[str]
 ) -> NodeUpgrader:
     """Find the hosts of the named nodes, or of all nodes. ``targets`` have the form ``NODE=[USER@]HOST[:PORT]``.
 
@@ -153,7 +153,7 @@ def is_authentic_node_process(running: RunningNode, node: Node, unlock_key: str)
 
 
 class NodeUpgrader:
-    def __init__(self, *, user: str, package: str, report: Callable[[str], None], unlock_key: str = "") -> None:
+    def __init__(self, *, user: str, package: str, report: Callable[[str], None], unlock_key: str) -> None:
         """``user`` is the ssh user, and ``package`` is the path of a .deb of this release.
 
         ``unlock_key`` decrypts the keys of managers that use autolock, so that their identity can be verified.

@@ -94,7 +94,7 @@ class ClusterDnsRecords:
         services: Iterable[OverlayService],
         own_names: Mapping[TaskId, tuple[str, ...]],
         *,
-        is_complete: bool = True,
+        is_complete: bool,
     ) -> None:
         """``own_names`` has additional names of local tasks, which only this node knows."""
         self.is_complete = is_complete

@@ -67,7 +67,7 @@ class CorruptSnapshotError(Exception):
     """The parts don't form a complete snapshot."""
 
 
-def encode_parts(head: Head, frozen: StateSnapshot, audit: Iterable[AuditBlock] = ()) -> Iterator[bytes]:
+def encode_parts(head: Head, frozen: StateSnapshot, audit: Iterable[AuditBlock]) -> Iterator[bytes]:
     yield _encoder.encode(head)
     for block in audit:
         yield _encoder.encode(AuditPart(block))

@@ -88,7 +88,7 @@ class HandshakeCounters:
         self._counted_at: dict[str, float] = {}
 
     def count_handshake(
-        self, them: str, reported: ReportedState, last: LogPosition, now: float, members: Collection[str] = ()
+        self, them: str, reported: ReportedState, last: LogPosition, now: float, members: Collection[str]
     ) -> None:
         """Count a handshake with peer ``them``, and check its report for evidence that this member is stale.
 

@@ -39,7 +39,7 @@ other work.
 
 
 class StoreService:
-    def __init__(self, driver: Driver, roster: MembershipController, clock: Clock, forced_at: float = 0.0) -> None:
+    def __init__(self, driver: Driver, roster: MembershipController, clock: Clock, forced_at: float) -> None:
         self._forced_at = forced_at
         self._driver = driver
         self._member = driver.member

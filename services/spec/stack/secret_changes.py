@@ -35,7 +35,7 @@ def plan_secret_or_config_changes(
     wanted: Iterable[StackSecretOrConfig],
     existing: Mapping[tuple[str, str], Secret | Config],
     gone: Iterable[tuple[str, str]],
-    untrusted: Container[tuple[str, str]] = (),
+    untrusted: Container[tuple[str, str]],
 ) -> tuple[ObjectDeployStep, ...]:
     """Return a deployment step for each secret and config.
 

@@ -422,7 +422,7 @@ def _suggest_yaml_fix(lines: str) -> str:
     return "remove the Markdown code fences (```)" if re.search("^```", lines, re.MULTILINE) else ""
 
 
-def dump_yaml(element: YamlElement, *, interpolates: bool, is_unicode: bool = True) -> str:
+def dump_yaml(element: YamlElement, *, interpolates: bool, is_unicode: bool) -> str:
     """Serialize an element as YAML. If ``interpolates`` is set, variables are interpolated and their errors collected.
 
     Shared nodes are copied, so the output has no anchors and is easier to read. Non-ASCII characters are escaped unless

@@ -133,7 +133,7 @@ The child's settings haven't changed since then, so the cause must be temporary,
 
 
 class ChildStateMachine:
-    def __init__(self, name: str, rng: random.Random, *, has_served: bool = False) -> None:
+    def __init__(self, name: str, rng: random.Random, *, has_served: bool) -> None:
         """Set ``has_served`` if the node has already run successfully with this child's settings."""
         self.name = name
         self.state = ChildState.STOPPED

@@ -67,8 +67,8 @@ class ChildProcesses:
         lock: ChildProcessFileLock,
         changed: Callable[[], None],
         on_fatal: Callable[[ExitCode, str], None],
-        command: Command | None = None,
-        fork_server: ForkServerProcess | None = None,
+        command: Command | None,
+        fork_server: ForkServerProcess | None,
     ) -> None:
         """If ``command`` is given, it returns the command line that starts a child.
 

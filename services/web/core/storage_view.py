@@ -55,7 +55,7 @@ def build_storage_view(
     services: Sequence[Service],
     rows: Iterable[Json],
     names: Mapping[NodeId, str],
-    issues: Sequence[Issue] = (),
+    issues: Sequence[Issue],
 ) -> Json:
     """Return the storage parts of the dashboard state. ``rows`` has the services in the format of that state."""
     service_rows = {each["id"]: each for each in rows}

@@ -187,7 +187,7 @@ def get_host_mode_ports(spec: SpecVersion | None) -> frozenset[tuple[int, str]]:
 
 
 def task_to_json(
-    found: Task, template: Json, networks: NetworkAddressFormatter, published: Container[tuple[int, str]] = ()
+    found: Task, template: Json, networks: NetworkAddressFormatter, published: Container[tuple[int, str]]
 ) -> Json:
     """Convert a task. Empty fields are omitted, because a list can have many thousands of tasks."""
     result: Json = {

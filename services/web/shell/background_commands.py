@@ -143,7 +143,7 @@ class BackgroundCommands:
         owner: TaskOwner,
         clock: Clock,
         ids: IdSource,
-        running: list[str] | None = None,
+        running: list[str] | None,
     ) -> None:
         """``running`` receives the title of each command for as long as it runs."""
         self._running = [] if running is None else running

@@ -38,7 +38,7 @@ TIMEOUT_S = 60.0
 
 
 class CommandRunner:
-    def __init__(self, *, is_isolated: bool = False, ignores_terminal: bool = False) -> None:
+    def __init__(self, *, is_isolated: bool, ignores_terminal: bool = False) -> None:
         """If the runner ``is_isolated``, no stack file has access to this host, whoever the caller is."""
         self._is_isolated = is_isolated
         self._ignores_terminal = ignores_terminal  # If set, Ctrl+C reaches only the server, which stops its commands.

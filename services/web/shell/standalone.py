@@ -61,8 +61,8 @@ async def serve_locally(
     sessions: LocalSessions,
     users: frozenset[int] | None,
     *,
-    public_host: str = "",
-    running_operations: list[str] | None = None,
+    public_host: str,
+    running_operations: list[str] | None,
 ) -> AsyncIterator[int]:
     """Serve on loopback with the permissions of a socket or credential file, and yield the port.
 

@@ -86,7 +86,7 @@ def test_hanging_or_crashing_stats_method_does_not_affect_other_tasks() -> None:
 
     async def scenario() -> None:
         entries: dict[Any, Any] = {}
-        monitor = TaskUsageMonitor(SystemClock(), entries, driver_timeout_s=0.05)
+        monitor = TaskUsageMonitor(SystemClock(), entries, driver_timeout_s=0.05, kills_file=None)
         await monitor.measure()
         for number, stats in enumerate((*[asyncio.Event().wait] * 5, crash, measure)):
             entries[task_id(number)] = build_entry(number, SimpleNamespace(stats=stats))

@@ -91,7 +91,7 @@ def create_request(app: Path, architectures: TargetArchitectures = NATIVE, **fie
 
 
 def read_patch_version() -> str:
-    return ensure_interpreter(VERSION).target.full_version
+    return ensure_interpreter(VERSION, retries=3).target.full_version
 
 
 def prepare(app: Path, architectures: TargetArchitectures = NATIVE, **fields: Any) -> Toolchain:

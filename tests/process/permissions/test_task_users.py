@@ -141,7 +141,9 @@ def test_mount_view_follows_links_and_exposes_nothing_else(home: Path) -> None:
     (home / "pythons/3.11").symlink_to("3.11.9")
     (home / "venv/bin/python").symlink_to(home / "pythons/3.11/bin/python")
     access = path_exposure.TaskAccess(process.User(NOBODY, NOBODY))
-    options = path_exposure.expose_paths_args(access, exact=(home / "venv/bin", home / "venv/bin/python"))
+    options = path_exposure.expose_paths_args(
+        access, exact=(home / "venv/bin", home / "venv/bin/python"), named=(), hidden=()
+    )
     user = ("/usr/bin/setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")
     script = ("sh", "-c", f"cat {home}/venv/bin/python; ls {home}")
     command = (*path_exposure.build_mount_view_command(options), *user, *script)

@@ -63,7 +63,7 @@ class Hosts:
     def check(self, *, is_manager: bool = False, leader: Node = LEADER, **settings: str) -> str:
         lines: list[str] = []
         new = NewNode(RemoteHost("m2"), settings, is_manager, is_root=True, manager=LEADER.remote_addr)
-        check_reachability(new, [leader], lines.append)
+        check_reachability(new, [leader], lines.append, defer=None)
         return "\n".join(lines[1:])
 
 

@@ -142,7 +142,7 @@ def test_x25519_public_key_derivation_matches_cryptography_library() -> None:
 def test_discovery_does_not_read_files_that_node_user_cannot_read(state: Path) -> None:
     private = state / "lib" / "python3.11" / "site-packages" / "swarmbus" / "private"
     private.parent.mkdir(parents=True)
-    save_key(state / "certificates" / KEY_FILE, generate_key())
+    save_key(state / "certificates" / KEY_FILE, generate_key(), unlock_keys=())
     (state / "certificates" / "swarm-node.crt").write_text("-----BEGIN CERTIFICATE-----\nYWJj\n-----END")
     with impostor(state, uid=UNPRIVILEGED_UID):
         assert found_directories("abc") == [str(state)]

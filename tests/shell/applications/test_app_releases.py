@@ -61,7 +61,11 @@ def get_ports(blog: Blog) -> list[int]:
 
 
 def test_settings_are_neither_variables_nor_requests_for_version_0_4() -> None:
-    keys = [*build_domain_changes({}, add=["b.example", "a.example"]), MAINTENANCE_KEY, format_derived_key("HOSTS")]
+    keys = [
+        *build_domain_changes({}, add=["b.example", "a.example"], remove=()),
+        MAINTENANCE_KEY,
+        format_derived_key("HOSTS"),
+    ]
     assert all(key.startswith("@") and "/" not in key for key in keys)
     assert AppVariables(values=dict.fromkeys(sorted(keys), "")).settings.domains == ("b.example", "a.example")
 
@@ -113,7 +117,7 @@ def test_leader_undoes_failed_change_without_client(run: Any, change: str) -> No
         await set_mode(blog, "a")
         watched = command(blog, output := [], watch_s=LONG_S)
         client = asyncio.create_task(
-            scale_app(watched, "blog", {"web": 2}) if change == "scale" else roll_back_stack(watched, "blog")
+            scale_app(watched, "blog", {"web": 2}) if change == "scale" else roll_back_stack(watched, "blog", to="")
         )
         await eventually(lambda: any(each.status.watched_at for each in list_records(blog.state, "blog")[3:]))
         client.cancel()

@@ -36,7 +36,9 @@ async def add_domain(blog: Blog, app: str = "blog") -> None:
     cluster = await blog.client.clusters.get()
     acme = replace(cluster.spec.acme, directory="https://127.0.0.1:1/directory")
     await blog.client.clusters.update(cluster.id, lambda each: replace(each, acme=acme))
-    await change_settings(command(blog), app, "app domain add", build_domain_changes({}, add=[f"{app}.example.org"]))
+    await change_settings(
+        command(blog), app, "app domain add", build_domain_changes({}, add=[f"{app}.example.org"], remove=())
+    )
 
 
 def link(*paths: str) -> list[str]:
@@ -64,7 +66,7 @@ def test_rollback_restores_code_and_keeps_maintenance_mode(run: Any, is_on: bool
         for image, mode in ("v1", not is_on), ("v2", is_on):
             await deploy(blog, process(image, ports=["80"]))
             await change_settings(command(blog), "blog", "app maintenance", {MAINTENANCE_KEY: "" if mode else None})
-        await roll_back_stack(command(blog, output := []), "blog")
+        await roll_back_stack(command(blog, output := []), "blog", to="")
         assert (blog.images(), is_in_maintenance(blog.spec("web"))) == ({"web": "v1"}, is_on)
         assert "(app maintenance)" in str(output)
 

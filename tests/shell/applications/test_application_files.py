@@ -98,7 +98,7 @@ def test_each_version_refers_to_its_own_conda_packages(images: Images, tmp_path:
         files = {"script": PLACEHOLDER, f"{RUNTIME_CHANGES}/conda/version": version}
         toolchain = Toolchain(summary="", runtimes={NATIVE_ARCH: [base]}, task_env={"CONDA_PREFIX": PLACEHOLDER})
         app = write_files(tmp_path / "app", files)
-        with pack_app_files(app, sorted(files), [toolchain]) as image, image.open_archive() as archive:
+        with pack_app_files(app, sorted(files), [toolchain], cache=None) as image, image.open_archive() as archive:
             trees = cache.get(images.store_archive(io.BytesIO(archive.read())), ignore_progress)
         for tree, name in ((trees.app, "script"), (trees.python, "conda/tool")):
             assert Path((cache.cached_directory_path(tree) / name).read_text(), "version").read_text() == version
@@ -153,7 +153,10 @@ def test_application_image_provides_environment_path_and_non_python_runtime(imag
     (tmp_path / "runtime/bin").mkdir(parents=True)
     (tmp_path / "runtime/bin/tool").write_text("tool")
     runtimes = {platform.machine(): [tmp_path / "runtime"]}
-    with pack_files(app, ["run"], runtimes, env={"A": "1"}, path=["bin"]) as image, image.open_archive() as archive:
+    with (
+        pack_files(app, ["run"], runtimes, env={"A": "1"}, path=["bin"], cache=None) as image,
+        image.open_archive() as archive,
+    ):
         name = images.store_archive(io.BytesIO(archive.read()))
     cache = programs(tmp_path)
     found = cache.get(name, lambda _: None)

@@ -91,7 +91,7 @@ def tasks(tmp_path: Path) -> Iterator[Tasks]:
     (tmp_path / "data").write_bytes(random.Random(1).randbytes(SIZE))
     store = BlobStore(tmp_path / "store")
     store.open()
-    with pack_files(tmp_path, ["data"], {}) as image:
+    with pack_files(tmp_path, ["data"], {}, env=None, path=(), cache=None) as image:
         yield Tasks(store, image)
 
 
@@ -117,7 +117,7 @@ def pack_with_runtime(directory: Path, code: str) -> PackedApplication:
         return get_or_build_directory(directory / "cache", key, SystemClock(), fill)
 
     (directory / "app").write_text(code)
-    return pack_files(directory, ["app"], {"x86_64": [directory / "runtime"]}, cache=cache)
+    return pack_files(directory, ["app"], {"x86_64": [directory / "runtime"]}, cache=cache, env=None, path=())
 
 
 @pytest.fixture
@@ -137,7 +137,9 @@ def test_deferred_runtime_is_packed_only_for_store_that_lacks_it(tasks: Tasks, t
             run_async(_upload_archive(tasks.connect(), image, "site"))
             with image.open_archive() as archive:
                 assert (len(archive.read()) < SIZE, tasks.uploaded_bytes < SIZE) == (is_held, is_held)
-            with pack_files(tmp_path, ["app"], {"x86_64": [tmp_path / "runtime"]}) as uncached:
+            with pack_files(
+                tmp_path, ["app"], {"x86_64": [tmp_path / "runtime"]}, env=None, path=(), cache=None
+            ) as uncached:
                 assert image.image_id == uncached.image_id
 
 

@@ -108,12 +108,7 @@ class LocalNode:
             variables = await fetch_variables(admin, "shop")
             context = Context(admin, CallbackReporter(lambda event: self.lines.append(event.message)))
             async with package_apps(
-                context,
-                file,
-                (),
-                variables,
-                DeployOptions(**options),
-                logs=defaultdict(BuildLog),
+                context, file, (), variables, DeployOptions(**options), logs=defaultdict(BuildLog), scope=None
             ) as apps:
                 self.apps = list(apps.values())
                 return [each.program.image_id for each in apps.values()]

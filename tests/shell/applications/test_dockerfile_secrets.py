@@ -102,4 +102,4 @@ def test_builder_that_skips_own_ignore_file_gets_no_secret(tmp_path: Path, monke
 )
 def test_dockerfile_gets_git_config_only_without_credentials(tmp_path: Path, setting: str, is_secret: bool) -> None:
     app = write_files(tmp_path / "shop", {"Dockerfile": "FROM scratch", ".git/config": f"[remote]\n\t{setting}\n"})
-    assert (".git/config" in scan_context(app, app / "Dockerfile").files) is not is_secret
+    assert (".git/config" in scan_context(app, app / "Dockerfile", secret_files=()).files) is not is_secret

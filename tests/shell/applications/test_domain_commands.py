@@ -98,7 +98,7 @@ def test_setup_updates_derived_address_unless_user_set_it(server: ControlServer)
 
 
 def test_domain_rm_removes_stored_domain_when_not_deployed(server: ControlServer) -> None:
-    changes = VariableChanges(values=build_domain_changes({}, add=["a.test"]))
+    changes = VariableChanges(values=build_domain_changes({}, add=["a.test"], remove=()))
     with_client(lambda client: store_changes(client, "shop", changes))
     assert main(["app", "domain", "rm", "b.test", "-a", "shop"]) != 0
     assert main(["app", "domain", "rm", "a.test", "-a", "shop"]) == 0

@@ -42,7 +42,7 @@ class Project:
         request = create_build_request(checkout or scratch, {self.file: text})
         request = replace(request, cache=self.top / "cache", pins=self.pins, **fields)
         workspace, self.pins = Workspace(request, scratch, request.directory), {}
-        found = Resolver(workspace, request.directory / self.file).resolve(TARGET, Path(sys.executable))
+        found = Resolver(workspace, request.directory / self.file, extras=()).resolve(TARGET, Path(sys.executable))
         self.pins = workspace.pins
         return [each.label for each in found.packages]
 
@@ -71,7 +71,7 @@ def test_package_keeps_version_until_update_or_new_requirements(project: Project
 def test_remedy_for_unpinned_packages_works_without_command_that_rewrites_file(tmp_path: Path, name: str) -> None:
     def warn(text: str) -> list[str]:
         request = create_build_request(tmp_path, {name: text})
-        resolver = Resolver(Workspace(request, tmp_path, request.directory), request.directory / name)
+        resolver = Resolver(Workspace(request, tmp_path, request.directory), request.directory / name, extras=())
         return list(_warn_about_unpinned_packages(resolver, TARGET))
 
     (warning,) = warn("greet\n")

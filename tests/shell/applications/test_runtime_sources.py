@@ -230,7 +230,7 @@ def test_python_keeps_version_of_release_until_update(tmp_path: Path, channel: P
         script = f"#!/bin/sh\necho '{json.dumps([(3, 14, patch), 'cpython', 'cpython-314'])}'"
         publish(channel, NATIVE_ARCH, "python", f"3.14.{patch}", {"bin/python3": script})
         workspace = Workspace(replace(request, updates_runtimes=is_update), tmp_path, request.directory)
-        choice = choose_interpreter(workspace, Resolver(workspace, None), [NATIVE_ARCH])
+        choice = choose_interpreter(workspace, Resolver(workspace, None, extras=()), [NATIVE_ARCH])
         assert choice.interpreter.target.version == (3, 14, expected)
         request = replace(request, pins=workspace.pins)
         for cache in (request.cache, tmp_path / "packages"):
@@ -278,7 +278,7 @@ def test_unavailable_pin_is_reported_only_when_version_changes(
             request = replace(request, pins=prepare_toolchains(request)[0].pins)
         else:
             workspace = Workspace(request, tmp_path, request.directory)
-            choose_interpreter(workspace, Resolver(workspace, None), [NATIVE_ARCH])
+            choose_interpreter(workspace, Resolver(workspace, None, extras=()), [NATIVE_ARCH])
             request = replace(request, pins=workspace.pins)
         assert ("so the version changes" in capsys.readouterr().out) == (patch == 2)
         for cache in (request.cache, tmp_path / "packages"):

@@ -115,7 +115,7 @@ def test_unknown_method_is_unimplemented(run: Run) -> None:
 def test_malformed_body_is_rejected_with_field_path(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(InvalidArgument) as caught:
-            await on.connection.call_raw(ECHO.name, b"\x81\xa6number\xa3one", timeout_s=5)
+            await on.connection.call_raw(ECHO.name, b"\x81\xa6number\xa3one", timeout_s=5, meta=None)
         (problem,) = caught.value.problems
         assert problem.path == "Word.number"
         assert "expected `int`" in problem.reason
@@ -126,7 +126,7 @@ def test_malformed_body_is_rejected_with_field_path(run: Run) -> None:
 def test_calling_streaming_method_as_unary_or_vice_versa_is_rejected(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(InvalidArgument, match="wrong kind of method"):
-            await on.connection.call_raw(COUNT.name, encode(Word(number=1)), timeout_s=5)
+            await on.connection.call_raw(COUNT.name, encode(Word(number=1)), timeout_s=5, meta=None)
         with pytest.raises(InvalidArgument, match="wrong kind of method"):
             async with on.connection.open_raw(ECHO.name, encode(Word())) as items:
                 await anext(items)
@@ -467,7 +467,7 @@ def test_second_listener_on_same_address_is_rejected(run: Run) -> None:
 
 def test_raw_call_sends_and_returns_message_bytes_without_decoding(run: Run) -> None:
     async def check(on: Line) -> None:
-        reply = await on.connection.call_raw(ECHO.name, encode(Word(number=5)), timeout_s=None)
+        reply = await on.connection.call_raw(ECHO.name, encode(Word(number=5)), timeout_s=None, meta=None)
         assert decode(Word, reply).number == 5
         async with on.connection.open_raw(COUNT.name, encode(Word(number=3))) as items:
             assert [decode(Word, item).number async for item in items] == [0, 1, 2]

@@ -204,7 +204,7 @@ def test_new_leader_delays_task_shutdown_until_other_overlay_nodes_have_time_to_
     result, _ = state.apply(Transaction(client="t", sequence=1, at=1.0, ops=tuple(map(create, objects))))
     assert result.conflict is None
 
-    routing = RoutingTablePublisher(state, clock, 0.0, wake=lambda: None, release=released.append)
+    routing = RoutingTablePublisher(state, clock, 0.0, wake=lambda: None, release=released.append, is_deferred=False)
     started_at = clock.wall()
     routing.expect_acks_from_nodes(nodes, started_at)
     routing.defer_task_shutdown(tasks[0], _replace(tasks[0], desired_state=TaskState.SHUTDOWN))

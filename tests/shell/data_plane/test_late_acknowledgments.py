@@ -34,7 +34,7 @@ class NewLeader(AsyncExitStack):
         self.swarm.settle()
         self.swarm.responsive_nodes.clear()
         self.routing = RoutingTablePublisher(
-            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append, is_deferred=False
         )
         self.swarm.on_events.append(lambda events: [self.routing.on_store_event(each) for each in events])
         self.context = SimpleNamespace(caller=Caller(node_id=self.task.node_id))

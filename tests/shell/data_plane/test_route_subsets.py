@@ -63,7 +63,7 @@ class LargeCluster(AsyncExitStack):
         self.swarm.responsive_nodes.clear()
         self.tasks = self.swarm.running()
         self.routing = RoutingTablePublisher(
-            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append, is_deferred=False
         )
         self.swarm.on_events.append(lambda events: [self.routing.on_store_event(each) for each in events])
 

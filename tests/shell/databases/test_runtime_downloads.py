@@ -122,7 +122,7 @@ def test_leader_uses_runtime_only_if_cluster_has_its_packages(monkeypatch: pytes
         monkeypatch.setattr(runtime_upload, "upload_runtime_image", upload)
         RUNS_ON_LEADER.set(True)
         with runtimes.reuse_images({}, may_download=False):
-            return await runtimes.ensure_runtime_image(AsyncMock(), {"database": (Engine.VALKEY, 9)})
+            return await runtimes.ensure_runtime_image(AsyncMock(), {"database": (Engine.VALKEY, 9)}, stack="")
 
     monkeypatch.setattr(runtimes, "check_runtime_nodes", lambda *_: None)
     assert "valkey" in run_async(ensure(0))

@@ -568,7 +568,7 @@ def test_worker_rejects_control_calls_and_lists_manager_addresses(tmp_path: Path
 
 async def _try(user: Connection, name: str, *, is_call: bool) -> None:
     if is_call:
-        await user.call_raw(name, b"", timeout_s=5.0)
+        await user.call_raw(name, b"", timeout_s=5.0, meta=None)
         return
     async with user.open_raw(name, b"") as items:
         await anext(items)

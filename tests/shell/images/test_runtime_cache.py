@@ -52,7 +52,7 @@ class Node(ImageNode):
         self.progress: list[str] = []
 
     def upload(self, image: RuntimeImage) -> str:
-        with open_runtime_archive(image, self.packages.paths) as archive:
+        with open_runtime_archive(image, self.packages.paths, held=()) as archive:
             digest = load_archive(self.store, archive)
         assert digest == image.compute_digest()
         return f"127.0.0.1:{self.for_engine.server_port}/swarmbus-runtimes/tools:1@{digest}"

@@ -58,7 +58,7 @@ def test_dns_tries_next_upstream_server_on_failure_and_returns_response_of_last_
             for address, code in servers.items()
         ]
         server = NameServer(lambda _: CLIENT_TASK, random.Random(1), resolv_conf=file)
-        server.apply(ClusterDnsRecords({OPEN.id: OPEN}, {}, (), {}))
+        server.apply(ClusterDnsRecords({OPEN.id: OPEN}, {}, (), {}, is_complete=True))
         response: asyncio.Future[bytes] = loop.create_future()
         server.handle_udp_query(QUERY, "10.0.0.10", response.set_result)
         assert (await response)[3] & 15 == codes[-1]
@@ -86,7 +86,7 @@ def test_dns_queries_link_local_upstream_on_its_interface(tmp_path: Path) -> Non
             line.bind(address[0][4])
             other, _ = await loop.create_datagram_endpoint(lambda: _FixedRcodeServer(dns.NXDOMAIN), sock=line)
             server = NameServer(lambda _: CLIENT_TASK, random.Random(1), resolv_conf=file)
-            server.apply(ClusterDnsRecords({OPEN.id: OPEN}, {}, (), {}))
+            server.apply(ClusterDnsRecords({OPEN.id: OPEN}, {}, (), {}, is_complete=True))
             response: asyncio.Future[bytes] = loop.create_future()
             server.handle_udp_query(QUERY, "10.0.0.10", response.set_result)
             assert (await response)[3] & 15 == dns.NXDOMAIN

@@ -44,7 +44,7 @@ async def deploy_neighbor(blog: Blog, host: str) -> None:
 
 
 def build_addition(host: str) -> VariableChanges:
-    return VariableChanges(values=build_domain_changes({}, add=[host]))
+    return VariableChanges(values=build_domain_changes({}, add=[host], remove=()))
 
 
 @pytest.mark.parametrize("is_undone_by_admin", [False, True])
@@ -76,7 +76,7 @@ def test_no_command_gives_unapproved_variable_to_process_with_system_secret(run:
             blog.roll_back,
             lambda: set_mode(blog, "a"),
             lambda: promote_app(command(blog), "staging", "blog"),
-            open_one_off_command(command(blog).context, "blog", RunCommand(argv=("true",))).__aenter__,
+            open_one_off_command(command(blog).context, "blog", RunCommand(argv=("true",)), process="").__aenter__,
         ):
             with pytest.raises(PermissionDenied, match="unlike HOOK"):
                 await action()

@@ -144,7 +144,7 @@ def test_status_watch_does_not_miss_change_made_while_previous_status_is_being_s
         raft_node = await raft_cluster.leader()
         assert raft_node.app is not None
         table, anybody = Table(trusted=True), Caller()
-        StoreService(raft_node.app.driver, raft_node.app.roster, SystemClock()).register(table)
+        StoreService(raft_node.app.driver, raft_node.app.roster, SystemClock(), forced_at=0.0).register(table)
         feed = table.find(store.STATUS_FEED.name)
         assert isinstance(feed, FeedEntry)
         statuses = feed.open(Context(caller=anybody, peer=anybody, meta=Meta(), remaining_s=None), encode(Empty()))

@@ -736,7 +736,7 @@ def test_summary_reports_address_as_available_only_when_it_accepts_requests(
         port = {"target": 80, "published": 9300, "x-ingress": {"host": "blog.test"}}
         await blog.deploy(render(web={"image": "v1", "ports": [port]}))
         (address,) = decode_releases(blog.state.resources.values())[-1].status.addresses
-        assert expected in describe_address(address, "It")
+        assert expected in describe_address(address, "It", is_ready=True)
 
     run(test)
 

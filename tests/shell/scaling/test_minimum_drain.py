@@ -56,7 +56,7 @@ class BusyCluster:
 
     def start_term(self) -> None:
         self.routing = RoutingTablePublisher(
-            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append, is_deferred=False
         )
         self.routing._gateways.on_gateway_connected(GATEWAY)
         for task in self.swarm.state.tasks.values():

@@ -78,6 +78,7 @@ class ProbeChildren:
             changed=lambda: None,
             on_fatal=lambda code, reason: self.gave_up.append(reason),
             command=command,
+            fork_server=None,
         )
 
     def pids(self) -> dict[str, int]:

@@ -239,7 +239,7 @@ def test_return_lists_changed_replicas_and_ports(both: Clusters) -> None:
 
 def leave(both: Clusters) -> str:
     """Return the volumes that the cluster abandons if n2 leaves. Raises FailedPrecondition."""
-    nodes.drain_and_demote_node(both.swarm.state, N2, None)
+    nodes.drain_and_demote_node(both.swarm.state, N2, None, last_images="")
     request = DepartRequest(is_stopped=True, keeps_volumes=True)
     return nodes.remove_stopped_node(both.swarm.state, N2, request, None, both.swarm.now)[1]
 

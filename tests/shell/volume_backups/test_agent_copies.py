@@ -33,7 +33,11 @@ def test_offline_backup_reads_volume_in_place_when_parent_directory_is_read_only
             volume_path=AsyncMock(return_value=volume), **{"foreign_writers.find": AsyncMock(return_value=None)}
         )
         try:
-            asyncio.run(VolumeCopyController(inner, bundle, VolumeCopy(name="data", stop=True), copies).start())
+            asyncio.run(
+                VolumeCopyController(
+                    inner, bundle, VolumeCopy(name="data", stop=True), copies, is_background=False
+                ).start()
+            )
         finally:
             volume.parent.chmod(0o755)
     copies.with_copy_environment.assert_called_once_with(bundle, volume)
@@ -132,7 +136,9 @@ def test_copy_fails_unless_volume_and_hooks_give_it_complete_data(tmp_path: Path
                 volume.rename(tmp_path / "disk")
                 volume.mkdir()
             context = VolumeCopyContext(tmp_path, tracker, find_user, Mock(), writers)
-            controller = VolumeCopyController(inner, bundle_of("t1", ContainerSpec()), copy, context)
+            controller = VolumeCopyController(
+                inner, bundle_of("t1", ContainerSpec()), copy, context, is_background=False
+            )
             for step in ("prepare", "start", "wait"):
                 writers.find.return_value = Mock(copy_error="foreign writer") if step == fault else None
                 try:

@@ -42,7 +42,7 @@ async def succeed(output: ProgressReporter) -> str:
 class Server:
     def __init__(self) -> None:
         self.owner = TaskOwner("test")
-        self.commands = BackgroundCommands(self.owner, SystemClock(), SeededIds(1))
+        self.commands = BackgroundCommands(self.owner, SystemClock(), SeededIds(1), running=None)
 
     def start(self, work: Work, caller: CallerInfo = OLGA, subject: str = "db") -> None:
         self.commands.start(caller, CommandRequest(title="Test", arguments=(), subjects=(subject,), kind="test"), work)

@@ -76,7 +76,7 @@ def test_publishing_protects_key_and_hostname_and_unpublishing_removes_only_dash
     async def scenario() -> None:
         async def expect_rejection(reason: str) -> None:
             with pytest.raises(FailedPrecondition, match=reason):
-                await publish_dashboard(context, site, None, 0.0)
+                await publish_dashboard(context, site, None, 0.0, allows_catch_all=False)
 
         async with run_manager(tmp_path) as manager:
             client, site = manager.client, Site("localhost", free_port(), "own", is_automatic=False)

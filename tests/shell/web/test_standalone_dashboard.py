@@ -58,7 +58,11 @@ class Server:
 
     def start_locally(self, uid: int = os.geteuid(), port: int = 0) -> None:
         self.port = self._thread.run(
-            self._stack.enter_async_context(serve_locally(self._socket, port, self.sessions, frozenset({uid})))
+            self._stack.enter_async_context(
+                serve_locally(
+                    self._socket, port, self.sessions, frozenset({uid}), public_host="", running_operations=None
+                )
+            )
         )
         self._connect()
 

@@ -50,7 +50,7 @@ def _start(tasks_dir: Path, path: Path) -> None:
     os.set_inheritable(ready_in_child, True)
     arguments = (f"--tasks-dir={tasks_dir}", f"--socket={path.absolute()}", f"--ready-fd={ready_in_child}")
     command = (sys.executable, *PYTHON_OPTIONS, str(MAIN_FILE), *arguments)
-    pid = portable.spawn_in_new_session(sys.executable, command, os.environ)
+    pid = portable.spawn_in_new_session(sys.executable, command, os.environ, file_actions=())
     os.close(ready_in_child)
     if not os.read(ready, 1):
         os.waitpid(pid, 0)

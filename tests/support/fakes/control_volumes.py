@@ -69,7 +69,7 @@ class Volumes:
         return volumes.LocalVolumeList(volumes=list_with_backups(self._server.state, request.filters))
 
     def _notices(self, context: Context, request: volumes.VolumeNoticesRequest) -> volumes.VolumeNotices:
-        return volumes.VolumeNotices(notices=collect_volume_warnings(self._server.state, request.specs))
+        return volumes.VolumeNotices(notices=collect_volume_warnings(self._server.state, request.specs, removed=()))
 
     def _problems(self, context: Context, request: volumes.VolumeProblemsRequest) -> volumes.VolumeProblems:
         state = self._server.state

@@ -30,7 +30,7 @@ def pack_application(
     Raises InvalidArgument for files that can't be uploaded.
     """
     runtimes = {architecture: [python] for architecture, python in (pythons or {}).items()}
-    return pack_files(directory, list_application_files(directory, include), runtimes)
+    return pack_files(directory, list_application_files(directory, include), runtimes, env=None, path=(), cache=None)
 
 
 def create_build_request(

@@ -184,6 +184,8 @@ class Plane:
             confirmed=lambda epoch, counts: self.confirmations.append((epoch, counts)),
             on_held_clients=self.held_reports.append,
             silent_s=silent_s,
+            mesh_port=0,
+            access_log=None,
         )
 
     async def show(self, *routes: Route, removed_nodes: tuple[NodeId, ...] = ()) -> None:

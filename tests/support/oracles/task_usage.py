@@ -33,14 +33,16 @@ GREEDY_SCRIPT = "(x=x; while :; do x=$x$x; done); exec sleep 1000"
 def build_entry(number: int, controller: Any) -> ManagedTask:
     """Return the agent's record of a running task."""
     task = make_task(number, state=TaskState.RUNNING)
-    machine = TaskStateMachine(task.id, desired=task.desired_state, status=task.status, handle=Handle(b"x"))
+    machine = TaskStateMachine(
+        task.id, desired=task.desired_state, status=task.status, handle=Handle(b"x"), writes=False, prepares_late=False
+    )
     return ManagedTask(task, make_spec(), machine, task.status, controller)
 
 
 async def check_usage(controller: Any) -> None:
     """Check that the reported usage of a task that runs ``BUSY_SCRIPT`` adds up to 0.2 CPU seconds."""
     clock = SystemClock()
-    monitor = TaskUsageMonitor(clock, {task_id(1): build_entry(1, controller)})
+    monitor = TaskUsageMonitor(clock, {task_id(1): build_entry(1, controller)}, kills_file=None)
     assert await monitor.measure() is None
     cpu_s, at = 0.0, clock.monotonic()
     async with asyncio.timeout(scaled(10)):
@@ -57,7 +59,7 @@ async def check_memory_kills(controller: Any) -> None:
     """Check that the killed child of a task that runs ``GREEDY_SCRIPT`` is reported."""
     clock, entry = SystemClock(), build_entry(1, controller)
     entry.machine.status = replace(entry.machine.status, timestamp=clock.wall())
-    monitor = TaskUsageMonitor(clock, {task_id(1): entry})
+    monitor = TaskUsageMonitor(clock, {task_id(1): entry}, kills_file=None)
     async with asyncio.timeout(scaled(10)):
         while not (found := monitor.memory_kills.list_recent(clock.monotonic())):
             await asyncio.sleep(0.05)

@@ -48,7 +48,7 @@ class AutoscaledSwarm(MemorySwarm):
 
     def become_leader(self) -> None:
         super().become_leader()
-        self.intake = ReportIntake(self.state, self.planning)
+        self.intake = ReportIntake(self.state, self.planning, history=None)
         self.autoscaler = self.planning.loop(AutoscaleLoop)
 
     def on_store_events(self, events: Sequence[ObjectChangeEvent]) -> None:

@@ -67,7 +67,11 @@ class Engine:
 def need(engine: Engine, image: str, tasks: int = 1) -> list[str]:
     async def scenario() -> list[str]:
         images = ImagePuller(engine, engine.clock)
-        return list(await asyncio.gather(*(images.ensure_image(image, (), lambda _: None) for _ in range(tasks))))
+        return list(
+            await asyncio.gather(
+                *(images.ensure_image(image, (), lambda _: None, checks_registry=False) for _ in range(tasks))
+            )
+        )
 
     return run_async(scenario())
 
@@ -114,7 +118,7 @@ def test_later_pulls_use_short_timeout_after_registry_fails_to_respond() -> None
     images = ImagePuller(engine, engine.clock)
 
     def needed(image: str) -> float | None:
-        run_async(images.ensure_image(image, (), lambda _: None))
+        run_async(images.ensure_image(image, (), lambda _: None, checks_registry=False))
         return engine.pulls[-1]
 
     for image in (SHOP, "other.example/shop:1"):
@@ -200,7 +204,11 @@ def test_pull_is_not_repeated_with_other_logins_when_download_fails() -> None:
 
     engine = FailingEngine(ManualClock())
     with pytest.raises(EngineError, match="no space"):
-        run_async(ImagePuller(engine, engine.clock).ensure_image(SHOP, ("own", "stack"), lambda _: None))
+        run_async(
+            ImagePuller(engine, engine.clock).ensure_image(
+                SHOP, ("own", "stack"), lambda _: None, checks_registry=False
+            )
+        )
     assert len(engine.pulls) == 1
 
 

@@ -36,7 +36,7 @@ def home_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def mounted_paths(paths: tuple[Path, ...], hidden: tuple[Path, ...] = ()) -> set[str]:
-    arguments = list(expose_paths_args(TaskAccess(User(7, 7), is_sandboxed=True), named=paths, hidden=hidden))
+    arguments = list(expose_paths_args(TaskAccess(User(7, 7), is_sandboxed=True), named=paths, hidden=hidden, exact=()))
     return {arguments[at + 1] for at, argument in enumerate(arguments) if argument.endswith("bind-try")}
 
 

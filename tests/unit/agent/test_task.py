@@ -53,7 +53,12 @@ class TaskRunner:
         writes: bool = False,
     ) -> None:
         self.machine = TaskStateMachine(
-            TaskId("t"), desired=desired, status=TaskStatus(state=state), handle=handle, writes=writes
+            TaskId("t"),
+            desired=desired,
+            status=TaskStatus(state=state),
+            handle=handle,
+            writes=writes,
+            prepares_late=False,
         )
         self.time = 100.0
 
@@ -389,7 +394,12 @@ def test_status_timestamps_never_decrease() -> None:
     runner = TaskRunner(TaskState.RUNNING)
     runner.step(StartManagingTask())
     runner.machine = TaskStateMachine(
-        TaskId("t"), desired=TaskState.RUNNING, status=TaskStatus(state=TaskState.RUNNING, timestamp=9e9)
+        TaskId("t"),
+        desired=TaskState.RUNNING,
+        status=TaskStatus(state=TaskState.RUNNING, timestamp=9e9),
+        handle=None,
+        writes=False,
+        prepares_late=False,
     )
     runner.steps(StartManagingTask(), Exited(Exit(code=0)))
     assert runner.machine.status.timestamp == 9e9
@@ -398,7 +408,9 @@ def test_status_timestamps_never_decrease() -> None:
 def test_task_with_deferred_preparation_is_not_prepared_until_restart_delay_ends() -> None:
     runner = TaskRunner()
     status = TaskStatus(state=TaskState.ASSIGNED)
-    runner.machine = TaskStateMachine(TaskId("t"), desired=TaskState.READY, status=status, prepares_late=True)
+    runner.machine = TaskStateMachine(
+        TaskId("t"), desired=TaskState.READY, status=status, prepares_late=True, handle=None, writes=False
+    )
     assert RunOperation(DriverOperation.PREPARE) not in runner.step(StartManagingTask())
     assert RunOperation(DriverOperation.PREPARE) in runner.step(DesiredStateChanged(TaskState.COMPLETE))
     assert RunOperation(DriverOperation.START) in runner.step(Prepared())

@@ -118,7 +118,7 @@ def test_template_error_quotes_only_failing_expression_and_not_surrounding_text(
             field
         ]
         with pytest.raises(TemplateError) as raised:
-            expand_spec_templates(ContainerSpec(**{field: value}), SCOPE)
+            expand_spec_templates(ContainerSpec(**{field: value}), SCOPE, budget=None)
         assert str(raised.value).startswith('{{.Task.Port "adm"}} in ')
         assert "hunter2" not in str(raised.value)
     with pytest.raises(TemplateError) as raised:
@@ -141,15 +141,15 @@ def test_template_error_quotes_only_failing_expression_and_not_surrounding_text(
 )
 def test_template_syntax_meant_for_application_is_left_unchanged_in_arguments(text: str, expected: str) -> None:
     container = ContainerSpec(command=(text,), args=("x", text))
-    filled = expand_spec_templates(container, SCOPE)
+    filled = expand_spec_templates(container, SCOPE, budget=None)
     assert (filled.command, filled.args) == ((expected,), ("x", expected))
 
 
 def test_hostname_limit_applies_after_expansion() -> None:
     fits = ContainerSpec(hostname="{{.Task.Slot}}" + "x" * 63)
-    assert expand_spec_templates(fits, SCOPE).hostname == "3" + "x" * 63
+    assert expand_spec_templates(fits, SCOPE, budget=None).hostname == "3" + "x" * 63
     with pytest.raises(TemplateError, match="has 65 characters, and the limit is 64"):
-        expand_spec_templates(ContainerSpec(hostname="{{.Task.ID}}" + "x" * 63), SCOPE)
+        expand_spec_templates(ContainerSpec(hostname="{{.Task.ID}}" + "x" * 63), SCOPE, budget=None)
 
 
 @pytest.mark.parametrize(

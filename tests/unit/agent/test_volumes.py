@@ -36,7 +36,7 @@ def test_unused_volume_is_unpublished_and_this_is_reported_until_leader_acknowle
     assert machine.start_due_steps(0.0, {V}) == [], "the volume must stay published while a task uses it"
     assert machine.start_due_steps(0.0, ()) == [RunSetupOrTeardown(SetupOrTeardown.DOWN, GIVEN)]
     assert machine.get_pending_unpublish_reports() == ()
-    machine.on_step_succeeded(V, SetupOrTeardown.DOWN)
+    machine.on_step_succeeded(V, SetupOrTeardown.DOWN, path="")
     assert machine.get_pending_unpublish_reports() == (V,)
     machine.on_reports_acknowledged((V,))
     assert machine.get_pending_unpublish_reports() == ()
@@ -89,6 +89,6 @@ def test_volume_reassigned_during_unpublish_is_published_afterward() -> None:
     assert machine.start_due_steps(0.0, ()) == [RunSetupOrTeardown(SetupOrTeardown.DOWN, GIVEN)]
     machine.assign(full=False, given=(GIVEN,), removed=())
     assert machine.path(V) == "", "a volume that is being unpublished must have no path"
-    machine.on_step_succeeded(V, SetupOrTeardown.DOWN)
+    machine.on_step_succeeded(V, SetupOrTeardown.DOWN, path="")
     assert machine.get_pending_unpublish_reports() == ()
     assert machine.start_due_steps(0.0, ()) == [RunSetupOrTeardown(SetupOrTeardown.UP, GIVEN)]

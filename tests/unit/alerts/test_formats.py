@@ -32,7 +32,7 @@ WEB = Issue(
 
 
 def post(kind: AlertFormat, message: AlertNotification, swarm: str = "default") -> tuple[HttpNotification, Any]:
-    made = build_http_notification(kind, message, swarm, NOW)
+    made = build_http_notification(kind, message, swarm, NOW, address="")
     return made, msgspec.json.decode(made.body) if made.content_type == "application/json" else made.body.decode()
 
 

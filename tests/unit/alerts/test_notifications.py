@@ -55,7 +55,7 @@ class Leader:
 
     def check(self, current: Iterable[Issue]) -> None:
         issues = self._tracker.update(current, self.alert.notified, self.now)
-        message = plan_next_notification(self.alert, issues, self._contact, self.now)
+        message = plan_next_notification(self.alert, issues, self._contact, self.now, notices=())
         if message is None:
             return
         self.attempts.append(self.now)

@@ -345,7 +345,7 @@ def test_dockerfile_takes_precedence_only_when_docker_is_available(tmp_path: Pat
     native = detect_app_definition(write_files(tmp_path, {"app.py": FLASK, "requirements.txt": ""}), NO_DOCKER)
     assert f"the Dockerfile is not used, because {NO_DOCKER}" in native.notes
     found = detect_app_definition(tmp_path, "")
-    text = render_stack_file("shop", found.programs, {}, found.container_port)
+    text = render_stack_file("shop", found.programs, {}, found.container_port, deployed=None)
     file = parse_stack_files([(str(tmp_path / found.file), text)], "", {}, reader=LOCAL_FILES)
     (web,) = file.services
     assert (web.task.driver, web.task.container.env) == ("docker", ("PORT=3000",))
@@ -410,7 +410,7 @@ def test_procfile_needs_other_language_only_when_nothing_prepares_its_commands(
 def test_procfile_lines_run_in_image_of_dockerfile_when_language_is_not_built(tmp_path: Path) -> None:
     files = {"Gemfile": "", "Dockerfile": "FROM a\nEXPOSE 3000", "Procfile": "web: puma\nworker: sidekiq -c $COUNT"}
     found = detect_app_definition(write_files(tmp_path, files), "")
-    text = render_stack_file("shop", found.programs, {}, found.container_port)
+    text = render_stack_file("shop", found.programs, {}, found.container_port, deployed=None)
     file = parse_stack_files([(str(tmp_path / found.file), text)], "", {}, reader=LOCAL_FILES)
     commands = [(each.task.driver, each.task.container.command) for each in file.services]
     assert commands == [("docker", ()), ("docker", ("sh", "-c", "sidekiq -c $COUNT"))]

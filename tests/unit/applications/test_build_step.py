@@ -43,7 +43,7 @@ def build(app: Path, command: str, *toolchains: Toolchain, **fields: Any) -> dic
     request = BuildRequest(
         directory=app,
         files=list_application_files(app),
-        build_only_files=list_build_only_files(app),
+        build_only_files=list_build_only_files(app, include=(), secret_files=()),
         command=command,
         cache=app.parent / "cache",
         clock=SystemClock(),
@@ -198,13 +198,13 @@ def test_build_output_that_links_outside_is_rejected(app: Path) -> None:
 
 
 def test_build_environment_is_unchanged_when_volume_is_added() -> None:
-    assert select_build_variables([], {"A": "1", "PERSISTENT_PATHS": "uploads"}, {}) == {"A": "1"}
+    assert select_build_variables([], {"A": "1", "PERSISTENT_PATHS": "uploads"}, {}, attached=()) == {"A": "1"}
 
 
 def test_build_environment_has_placeholders_instead_of_secret_values() -> None:
     env = {"A": "web", "B": "web", "DATABASE_URL": '{{secret "db"}}', "URL": 'x://{{secret "a"}}:{{secret "b"}}'}
     specs = [service_spec("web", command=("a",), env=env), service_spec("job", command=("a",), env={"A": "job"})]
-    assert select_build_variables(specs, {"B": "set", "C": "set"}, {"C": "argument"}) == {
+    assert select_build_variables(specs, {"B": "set", "C": "set"}, {"C": "argument"}, attached=()) == {
         "A": "web",
         "B": "set",
         "C": "argument",

@@ -54,13 +54,13 @@ def test_binaries_are_checked_against_architecture_and_libraries_of_nodes(tmp_pa
     write_files(tmp_path, {name: "#!", "run.sh": "#!/bin/sh"})
     shutil.copyfile(shutil.which("git"), tmp_path / name)
     binaries = select_binaries(tmp_path, [name, "run.sh"])
-    assert f"binaries in @a/tool don't run on {OTHER}" in next(check_binaries(binaries, (), OTHER, 0))
-    glibc, libraries = check_binaries(binaries, (), OWN, 1)
+    assert f"binaries in @a/tool don't run on {OTHER}" in next(check_binaries(binaries, (), OTHER, 0, supplied=()))
+    glibc, libraries = check_binaries(binaries, (), OWN, 1, supplied=())
     assert "but a node has 2.1" in glibc
     assert "libz.so.1" in libraries
     assert "libc.so" not in libraries
     with pytest.raises(FailedPrecondition, match="tool needs glibc"):
-        list(check_binaries(binaries, {"tool"}, OWN, 1))
+        list(check_binaries(binaries, {"tool"}, OWN, 1, supplied=()))
     os.truncate(tmp_path / name, 1000)
     assert read_elf_requirements(tmp_path / name) == (0, [])
 

@@ -34,7 +34,7 @@ FILES = (".log", "a.pem", "src/.log", "src/b.pem", "src/lib/c.py")
 )
 def test_dockerignore_excludes_files(tmp_path: Path, rules: str, ignored: str) -> None:
     write_files(tmp_path, dict.fromkeys(FILES, "") | {".dockerignore": rules})
-    listed = scan_context(tmp_path, tmp_path / "Dockerfile").files
+    listed = scan_context(tmp_path, tmp_path / "Dockerfile", secret_files=()).files
     assert [each for each in FILES if each not in listed] == ignored.split()
 
 
@@ -59,16 +59,16 @@ def test_context_uses_ignore_file_of_dockerfile_and_follows_no_link(tmp_path: Pa
     write_files(tmp_path, {".dockerignore": "[", "web.dockerignore": "*ignore"})
     (tmp_path / "empty").mkdir()
     (tmp_path / "link").symlink_to("..")
-    assert scan_context(tmp_path, tmp_path / "web").files == ["empty", "link"]
+    assert scan_context(tmp_path, tmp_path / "web", secret_files=()).files == ["empty", "link"]
     with pytest.raises(InvalidArgument, match="dockerignore:1"):
-        scan_context(tmp_path, tmp_path / "Dockerfile")
+        scan_context(tmp_path, tmp_path / "Dockerfile", secret_files=())
 
 
 @pytest.mark.parametrize("flag", ["--network=host", "--security=insecure", "--mount=id=key,type=ssh"])
 def test_unsupported_run_flag_is_reported_with_line(tmp_path: Path, flag: str) -> None:
     text = f"FROM scratch\nRUN echo {flag}\nrun --mount=type=cache,target=/c \\\n  {flag} true\n"
     with pytest.raises(InvalidArgument, match=f"Dockerfile:3.*{flag}"):
-        create_job(DockerfileOptions(context=write_files(tmp_path, {"Dockerfile": text})))
+        create_job(DockerfileOptions(context=write_files(tmp_path, {"Dockerfile": text})), no_cache=False)
 
 
 @pytest.mark.parametrize("key", ["network: host", "ssh: [default]", "privileged: true", "additional_contexts: {a: ..}"])

@@ -31,7 +31,7 @@ def services(text: str, **replicas: int) -> dict[str, ServiceSpec]:
     """Write a Procfile in the current directory, and return its services."""
     Path("Procfile").write_text(text)
     file = parse_stack_files(
-        [("Procfile", render_stack_file("shop", read_procfile(text), replicas))],
+        [("Procfile", render_stack_file("shop", read_procfile(text), replicas, container_port=0, deployed=None))],
         "",
         {"PORT": "wrong"},
         reader=LOCAL_FILES,

@@ -59,7 +59,7 @@ def create_request(directory: Path, line: str, **env: str) -> BuildRequest:
     ],
 )
 def test_dependency_file_is_found_in_other_layouts(tmp_path: Path, names: list[str], line: str, expected: str) -> None:
-    found = find_dependency_file(write_files(tmp_path, dict.fromkeys(names, "")), commands=[line])
+    found = find_dependency_file(write_files(tmp_path, dict.fromkeys(names, "")), commands=[line], is_site=False)
     assert found == (tmp_path / expected if expected else None)
 
 
@@ -91,7 +91,7 @@ def test_poetry_extras_and_groups_are_read_from_lock(tmp_path: Path) -> None:
     extras = read_extras(write_files(tmp_path, {"pyproject.toml": text}), tmp_path / "poetry.lock")
     lock = {"package": [{"name": name, "version": "1.0"} for name in ("pg8000", "gunicorn")]}
     target = Target(version=(3, 12, 0), architecture="x86_64")
-    assert not read_poetry_lock(lock, tmp_path, target)
+    assert not read_poetry_lock(lock, tmp_path, target, extras=())
     assert read_poetry_lock(lock, tmp_path, target, extras)[0].lines == ["pg8000==1.0", "gunicorn==1.0"]
 
 

@@ -33,13 +33,13 @@ def write(directory: Path, files: Mapping[str, str]) -> Path:
 
 def test_dependency_file_is_found_by_precedence(tmp_path: Path) -> None:
     write(tmp_path, {"pyproject.toml": "[tool.ruff]\n", "setup.py": "setup()"})
-    assert find_dependency_file(tmp_path) is None
+    assert find_dependency_file(tmp_path, is_site=False, commands=()) is None
     for name, content in (
         ("setup.py", "setup(install_requires=['flask'])"),
         ("pyproject.toml", '[project]\ndependencies = ["flask"]\n'),
         *((name, "") for name in ("Pipfile", "Pipfile.lock", "poetry.lock", "requirements.txt", "uv.lock")),
     ):
-        assert find_dependency_file(write(tmp_path, {name: content})) == tmp_path / name
+        assert find_dependency_file(write(tmp_path, {name: content}), is_site=False, commands=()) == tmp_path / name
 
 
 def test_requirements_are_read_with_includes_paths_and_hashes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,17 +123,17 @@ package = [
 
 def test_poetry_lock_selects_main_dependencies_for_target(tmp_path: Path) -> None:
     write(tmp_path, {"pyproject.toml": POETRY_PROJECT})
-    (found,) = read_poetry_lock(tomllib.loads(POETRY_LOCK), tmp_path, TARGET)
+    (found,) = read_poetry_lock(tomllib.loads(POETRY_LOCK), tmp_path, TARGET, extras=())
     tool = "tool @ git+ssh://git@example.org/team/tool.git"
     assert sorted(found.lines) == ["loop==1.0", "numbers==1.5", f"{tool}@abc", "web-server==2.1"]
     assert found.hashes == {"loop": ["sha256:00"]}
-    assert read_poetry_project(tmp_path, TARGET).lines == ["web-server[fast]<3,>=2.0", f"{tool}@main"]
+    assert read_poetry_project(tmp_path, TARGET, extras=()).lines == ["web-server[fast]<3,>=2.0", f"{tool}@main"]
 
 
 def test_stale_poetry_lock_is_rejected(tmp_path: Path) -> None:
     write(tmp_path, {"pyproject.toml": '[project]\ndependencies = ["web-server>=3", "added"]\n'})
     with pytest.raises(InvalidArgument, match=r"requires web-server >=3.*requires added,.*poetry lock"):
-        read_poetry_lock(tomllib.loads(POETRY_LOCK), tmp_path, TARGET)
+        read_poetry_lock(tomllib.loads(POETRY_LOCK), tmp_path, TARGET, extras=())
 
 
 def test_pipenv_lock_is_read_and_rejected_when_stale(tmp_path: Path) -> None:

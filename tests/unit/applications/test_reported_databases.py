@@ -27,7 +27,7 @@ def test_replacement_stays_on_node_of_database(order: UpdateOrder | None) -> Non
     swarm.settle()
     node = swarm.running()[0].node_id
     assert node is not None
-    ReportIntake(swarm.state, swarm.planning).task_reports.databases.record(node, (), [FILES])
+    ReportIntake(swarm.state, swarm.planning, history=None).task_reports.databases.record(node, (), [FILES])
     for index in range(7):
         (old,) = swarm.running()
         if order is None:

@@ -160,7 +160,7 @@ CURRENT, FRESH, SHORT, LEAF = Authority(), Authority(), Authority(days=300), Aut
     ],
 )
 def test_invalid_root_is_rejected_with_reason(certificate: bytes, key: bytes, reason: str) -> None:
-    problems = validate_root_ca(certificate, key, current=CURRENT.pem, now=SystemClock().wall())
+    problems = validate_root_ca(certificate, key, current=CURRENT.pem, now=SystemClock().wall(), signers=())
     if not reason:
         assert problems == ()
         return

@@ -33,14 +33,14 @@ def test_last_three_versions_are_recorded_newest_first() -> None:
     spec = with_image(ServiceSpec(annotations=Annotations(name="web"), task=TaskSpec(driver="process")), image(1), ())
     assert build_version_labels(spec, image(1)) == {}
     with pytest.raises(NotFound, match="available versions: none"):
-        find_rollback_image(spec)
+        find_rollback_image(spec, tag="")
     for number in (2, 3, 4):
         spec = updated(spec, number)
     assert spec.annotations.labels[VERSIONS].split() == [image(4), image(3), image(2)]
-    assert find_rollback_image(spec) == image(3)
+    assert find_rollback_image(spec, tag="") == image(3)
     assert find_rollback_image(spec, "v2") == image(2)
     back = with_image(spec, image(3), ())
-    assert find_rollback_image(back) == image(2)
+    assert find_rollback_image(back, tag="") == image(2)
     assert updated(back, 5).annotations.labels[VERSIONS].split() == [image(5), image(3), image(4)]
     with pytest.raises(NotFound, match="no version v1; available versions: v4, v3, v2"):
         find_rollback_image(spec, "v1")

@@ -183,7 +183,7 @@ def variables(folder: Path, content: str) -> tuple[dict[str, str], list[str]]:
     file = folder / "some.env"
     file.write_bytes(content.encode("utf-8-sig"))
     reading = ErrorCollector()
-    found = read_env_file(LOCAL_FILES, file, "--env-file", {"HERE": "here"}, reading)
+    found = read_env_file(LOCAL_FILES, file, "--env-file", {"HERE": "here"}, reading, unset=None)
     return found, [str(problem).removeprefix(f"{folder}/") for problem in reading.problems]
 
 

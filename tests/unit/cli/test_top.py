@@ -19,7 +19,7 @@ HEALTHY, FAILING = sample_cluster().dashboard_state(), sample_cluster(failing=Tr
 
 
 def test_plain_text_lists_problems_first() -> None:
-    lines = list(view_model.render_as_plain_text(FAILING, width=100))
+    lines = list(view_model.render_as_plain_text(FAILING, width=100, table_width=None))
     assert lines[0].startswith(
         "1 of 4 nodes is down, 2 of 5 services are failing  alpha is the leader · 3 of 3 managers reachable"
     )

@@ -62,12 +62,12 @@ def test_manager_with_stale_state_is_listed_when_quorum_needs_it() -> None:
 
 def test_hint_distinguishes_node_that_is_starting_from_node_that_is_not_running(tmp_path: Path) -> None:
     control = str(tmp_path / "control.sock")
-    assert unavailable_socket_hint(control).startswith("to set up a server, run `swarmctl init")
+    assert unavailable_socket_hint(control, waiting=()).startswith("to set up a server, run `swarmctl init")
     (tmp_path / "run").mkdir()
     with socket.socket(socket.AF_UNIX) as supervisor:
         supervisor.bind(str(tmp_path / "run" / "supervisor.sock"))
         supervisor.listen()
-        assert f"`supervisor status --state-dir {tmp_path}`" in unavailable_socket_hint(control)
+        assert f"`supervisor status --state-dir {tmp_path}`" in unavailable_socket_hint(control, waiting=())
         assert str(tmp_path) in find_starting_or_locked_nodes(), (
             "the node must also be found through the default socket"
         )
@@ -76,7 +76,7 @@ def test_hint_distinguishes_node_that_is_starting_from_node_that_is_not_running(
             gateway.bind(control)
             gateway.listen()
             assert str(tmp_path) not in find_starting_or_locked_nodes()
-    assert unavailable_socket_hint(control).startswith("to set up a server, run `swarmctl init"), (
+    assert unavailable_socket_hint(control, waiting=()).startswith("to set up a server, run `swarmctl init"), (
         "a stale socket must be treated as an absent node"
     )
 

@@ -64,7 +64,7 @@ def test_upgrade_tries_last_working_ssh_target_before_guessing_from_other_nodes(
 
 
 def test_node_is_not_considered_upgraded_while_it_is_down_even_with_new_release_installed() -> None:
-    fleet = NodeUpgrader(user="", package="", report=print)
+    fleet = NodeUpgrader(user="", package="", report=print, unlock_key="")
     same = replace(INSTALLED, kind="deb", release=fleet._release.digest, runs=fleet._release.digest, has_previous=True)
     fleet._hosts[NodeId("w1")] = RemoteHost("w1"), same
     assert fleet.is_node_upgraded(node("w1"))
@@ -177,7 +177,7 @@ def test_node_discovery_identifies_node_by_id_in_its_certificate() -> None:
 
 
 def test_node_needs_upgrade_when_dependency_differs_in_same_release() -> None:
-    fleet = NodeUpgrader(user="", package="", report=print)
+    fleet = NodeUpgrader(user="", package="", report=print, unlock_key="")
     same = replace(INSTALLED, release=fleet._release.digest, runs=fleet._release.digest)
     code = frozenset(name for name in fleet._dependency_digests if not name.endswith(".dist-info"))
     assert "cryptography" in code

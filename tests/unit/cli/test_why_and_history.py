@@ -54,19 +54,23 @@ def test_history_shows_actor_and_changed_fields() -> None:
     step = ObjectEvents(
         version=7, events=(event,), actor="user 0 on osejb6q1yx8l", cause="control.update_service", at=0.0
     )
-    assert list(format_transaction_lines(step, {NodeId("osejb6q1yx8l"): "n1"})) == [
+    assert list(
+        format_transaction_lines(step, {NodeId("osejb6q1yx8l"): "n1"}, is_short=False, no_trunc=False, for_script=True)
+    ) == [
         "7  -  user 0 on n1: control.update_service",
         "    update service web",
         "        spec.mode.replicas: 1 → 3",
     ]
-    assert format_field_changes(replace(event, old=b"")) == []
+    assert format_field_changes(replace(event, old=b""), is_short=False, no_trunc=False) == []
     served = replace(event, old=encode_object(old), object=encode_object(replace(old, endpoint=Endpoint())))
-    assert format_field_changes(served) == ["endpoint.spec.mode: nothing → vip"]
+    assert format_field_changes(served, is_short=False, no_trunc=False) == ["endpoint.spec.mode: nothing → vip"]
     constrained = replace(new.spec.task, placement=Placement(constraints=("node.role==worker",)))
     later = replace(
         event, old=event.object, object=encode_object(replace(new, spec=replace(new.spec, task=constrained)))
     )
-    assert format_field_changes(later) == ['spec.task.placement.constraints: nothing → ["node.role==worker"]']
+    assert format_field_changes(later, is_short=False, no_trunc=False) == [
+        'spec.task.placement.constraints: nothing → ["node.role==worker"]'
+    ]
 
 
 def test_history_shows_added_and_removed_list_items() -> None:
@@ -76,7 +80,7 @@ def test_history_shows_added_and_removed_list_items() -> None:
     )
     new = replace(old, spec=replace(old.spec, endpoint=EndpointSpec(ports=ports)))
     event = ObjectEvent(action="update", table="service", object=encode_object(new), old=encode_object(old))
-    (change,) = format_field_changes(event)
+    (change,) = format_field_changes(event, is_short=False, no_trunc=False)
     assert change.startswith("spec.endpoint.ports: nothing → ")
     assert "published_port=8081" in change
 
@@ -84,13 +88,15 @@ def test_history_shows_added_and_removed_list_items() -> None:
 def test_remove_event_uses_transaction_time() -> None:
     gone = Service(id=ServiceId("s"), meta=Meta(updated_at=60.0), spec=ServiceSpec(annotations=Annotations(name="web")))
     change = ObjectChange(version=7, action="remove", table=Table.SERVICE, object=gone, at=120.0)
-    assert format_event_line(change, {}, {}) == f"7  {format_timestamp(120.0)}  service  remove  s  web"
+    assert (
+        format_event_line(change, {}, {}, for_script=True) == f"7  {format_timestamp(120.0)}  service  remove  s  web"
+    )
 
 
 def test_task_event_shows_task_name_and_actor() -> None:
     task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, slot=2)
     change = ObjectChange(version=7, action="update", table=Table.TASK, object=task, at=120.0, actor="user 0 on n")
-    line = format_event_line(change, {NodeId("n"): "alpha"}, {ServiceId("s"): "web"})
+    line = format_event_line(change, {NodeId("n"): "alpha"}, {ServiceId("s"): "web"}, for_script=True)
     assert line.endswith("task  update  t  web.2  new, desired running  by user 0 on alpha")
     named = format_event_line(change, {NodeId("n"): "alpha"}, {}, for_script=False)
     assert named.endswith("by root on alpha")

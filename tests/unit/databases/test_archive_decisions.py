@@ -49,7 +49,9 @@ def make_archive(backup_days: list[int], *runs: tuple[int, int]) -> tuple[Manife
     ]
     backups = tuple(map(make_backup, backup_days))
     job = JobState(succeeded_at=backups[-1].finished_at if backups else None)
-    return replace(EMPTY, backups=backups, backup_job=job, test_job=job), find_coverage(backups, wal, SEGMENT)
+    return replace(EMPTY, backups=backups, backup_job=job, test_job=job), find_coverage(
+        backups, wal, SEGMENT, wal_bytes=0
+    )
 
 
 def list_codes(manifest: Manifest, coverage: Coverage, now: float, **state: object) -> list[str]:
@@ -121,10 +123,10 @@ def test_backup_backs_off_after_kills_and_failures() -> None:
     job = JobState()
     for _ in range(20):
         job = schedule.record_start(job, 100)
-    for each in (job, schedule.record_outcome(job, 100, "disk full")):
+    for each in (job, schedule.record_outcome(job, 100, "disk full", needed_bytes=0)):
         manifest = replace(EMPTY, backup_job=each)
         assert [schedule.is_backup_due(manifest, Coverage(), 100 + wait_s) for wait_s in (600, HOUR_S)] == [False, True]
-    assert schedule.record_outcome(job, 200, "") == JobState(succeeded_at=200)
+    assert schedule.record_outcome(job, 200, "", needed_bytes=0) == JobState(succeeded_at=200)
 
 
 def test_restore_test_is_due_soon_after_first_backup_then_weekly() -> None:

@@ -22,7 +22,10 @@ def test_pruning_deletes_only_backups_that_cover_deficit(tmp_path: Path, release
     archiver = Archiver(Mock(history_days=7), Mock(), tmp_path, tmp_path)
     archiver._manifest = Manifest(format=3, major_version=18, history=history, backups=backups)
     run = WalRun(first_segment=0, last_segment=9, last_commit=Commit(lsn=9 << 24, at=9))
-    archiver._coverage, archiver._survey_if_due = find_coverage(backups, [run], history.segment_bytes), Mock()
+    archiver._coverage, archiver._survey_if_due = (
+        find_coverage(backups, [run], history.segment_bytes, wal_bytes=0),
+        Mock(),
+    )
     directories = [archiver._archive.base / each.id for each in backups]
     for each in directories:
         (each / "data").mkdir(parents=True)

@@ -189,7 +189,7 @@ def test_new_archive_records_ancestors_only_of_member() -> None:
 def test_retention_keeps_backup_until_its_successor_is_acknowledged() -> None:
     backups = (make_backup(100), make_backup(600))
     run = WalRun(first_segment=0, last_segment=0, last_commit=Commit(lsn=900, at=900))
-    coverage = find_coverage(backups, [run], SEGMENT)
+    coverage = find_coverage(backups, [run], SEGMENT, wal_bytes=0)
     for acknowledged_lsn, expired in ((599, ()), (600, backups[:1])):
         manifest = make_manifest(make_history(1), acknowledged_lsn, backups=backups)
         assert select_expired_backups(manifest, coverage, 0, 1000) == expired

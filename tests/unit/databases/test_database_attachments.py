@@ -254,7 +254,7 @@ def test_templates_add_and_override_variables_and_are_removable() -> None:
 def test_template_cannot_call_template_functions(text: str) -> None:
     attached = set_attachments(parse("web: {image: a}")[0], [replace(LINK, templates={"A": text})], CATALOG, None)
     assert not validate_service_spec(attached)
-    assert {*find_referenced_secrets(read_environment(attached)["A"])} <= {("secret", "shop_db-password")}
+    assert {*find_referenced_secrets(read_environment(attached)["A"], budget=None)} <= {("secret", "shop_db-password")}
 
 
 @pytest.mark.parametrize("argument", ["DB", "A={hostname}", "A B=1", "A/B=1", "=1", "A=\0", "A=" + "a" * 300])

@@ -197,7 +197,7 @@ def test_volumes_lack_prefix_of_stack_with_name_of_database() -> None:
     ids=str,
 )
 def test_invalid_setting_is_reported(changes: dict[str, object], path: str) -> None:
-    assert [each.path for each in specs.find_database_problems(replace(DATABASE, **changes))] == [path]
+    assert [each.path for each in specs.find_database_problems(replace(DATABASE, **changes), old=None)] == [path]
 
 
 @pytest.mark.parametrize("text", ["", "mysql", "redis", "postgres:", "postgres:18.6", "postgres:²"])

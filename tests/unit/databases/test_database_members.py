@@ -479,9 +479,11 @@ def test_members_run_in_site_only_when_constraint_selects_it() -> None:
     for name in ("h1", "h2", "h3"):
         set_site(cluster, cluster.add_host(name), "attic")
     with pytest.raises(FailedPrecondition, match="avoids those behind NAT: h1, h2, h3"):
-        check_high_availability(cluster.state.nodes.values(), replace(DATABASE, constraints=("node.id!=n1",)))
+        check_high_availability(
+            cluster.state.nodes.values(), replace(DATABASE, constraints=("node.id!=n1",)), architectures=()
+        )
     database = replace(DATABASE, constraints=("node.labels.db==true",))
-    check_high_availability(cluster.state.nodes.values(), database)
+    check_high_availability(cluster.state.nodes.values(), database, architectures=())
     cluster.add_database(database)
     assert {each.node_id for each in cluster.running(NAME)} == {"h1", "h2", "h3"}
 

@@ -37,7 +37,7 @@ READER = Role(access=Access.READ, salt="1")
     ],
 )
 def test_unsafe_or_invalid_configuration_is_rejected(fields: dict[str, object]) -> None:
-    assert len(list(specs.find_database_problems(replace(DATABASE, **fields)))) == 1
+    assert len(list(specs.find_database_problems(replace(DATABASE, **fields), old=None))) == 1
 
 
 def test_declaration_keeps_passwords_and_cannot_change_locale() -> None:

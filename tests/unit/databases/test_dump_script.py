@@ -115,7 +115,10 @@ def test_source_url_is_rejected_without_quoting_it(rest: str) -> None:
     ],
 )
 def test_sort_order_follows_source(options: str, locale: str) -> None:
-    assert find_sort_order(f"CREATE DATABASE d WITH TEMPLATE = template0 {options};").icu_locale == locale
+    assert (
+        find_sort_order(f"CREATE DATABASE d WITH TEMPLATE = template0 {options};", sorts_by_code_point=False).icu_locale
+        == locale
+    )
 
 
 @pytest.mark.parametrize("copy", [{}, {("s", "t"): 1}, {("s", "t"): 0, ("s", "u"): 0}])
@@ -150,7 +153,7 @@ def test_only_roles_of_statement_are_replaced(statement: bytes, expected: bytes)
 def test_existing_roles_get_no_grants_or_members_but_logins_keep_policies() -> None:
     text = b"GRANT ALL ON TABLE s.t TO bi;\nCREATE POLICY p ON s.t TO bi, postgres, pg_read_server_files;\n"
     schema = list(open_script(text + TRAILER, 9))
-    plan = RolePlan(schema, None, (), ("bi", "postgres", "pg_read_server_files"))
+    plan = RolePlan(schema, None, (), ("bi", "postgres", "pg_read_server_files"), is_supabase=False)
     assert list(plan.list_created_roles()) == ["imported_bi", "imported_postgres"]
     assert [plan.rewrite(each).partition(b" TO ")[2] for each in schema] == [
         b'"imported_bi";',

@@ -68,6 +68,6 @@ def test_alias_of_another_stack_does_not_capture_host(has_alias: bool) -> None:
         replace(service(FRONT, ("other_web", host), ("10.0.1.2",)), stack="other"),
         replace(service(BACK, ("shop_db", host) if has_alias else ("shop_db",), ("10.0.0.2",)), stack="shop"),
     )
-    records = ClusterDnsRecords(NETWORKS, {}, services, {})
+    records = ClusterDnsRecords(NETWORKS, {}, services, {}, is_complete=True)
     for stack in "shop", "third", "":
         assert records._find_best_match(host, (FRONT, BACK), stack).addresses == ("10.0.0.2",)

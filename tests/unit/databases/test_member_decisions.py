@@ -71,13 +71,13 @@ RETIRED = Volume(has_data=True, is_retired=True)
 def test_member_step_follows_volume_and_peers(
     slot: int, volume: Volume, peers: Peers | None, has_origin: bool, step: Step
 ) -> None:
-    assert volumes.choose_member_step(SETTINGS, slot, volume, peers, has_origin=has_origin) is step
+    assert volumes.choose_member_step(SETTINGS, slot, volume, peers, has_origin=has_origin, waited_s=0.0) is step
 
 
 @pytest.mark.parametrize(("slot", "volume"), [(1, UNMARKED), (2, UNMARKED), (1, FORMER), (1, FOREIGN), (3, FOREIGN)])
 def test_member_never_replaces_data_of_unknown_origin(slot: int, volume: Volume) -> None:
     with pytest.raises(FailedPrecondition, match="neither uses nor replaces"):
-        volumes.choose_member_step(SETTINGS, slot, volume, Peers(has_data=True), has_origin=True)
+        volumes.choose_member_step(SETTINGS, slot, volume, Peers(has_data=True), has_origin=True, waited_s=0.0)
 
 
 def test_standby_with_empty_record_waits_for_first_member() -> None:
@@ -94,7 +94,7 @@ def test_standby_with_empty_record_waits_for_first_member() -> None:
 
 def test_retired_volume_is_kept_when_others_have_led_without_it() -> None:
     with pytest.raises(FailedPrecondition, match="keep the volume"):
-        volumes.choose_member_step(SETTINGS, 1, RETIRED, Peers(has_data=True, leader=B), has_origin=False)
+        volumes.choose_member_step(SETTINGS, 1, RETIRED, Peers(has_data=True, leader=B), has_origin=False, waited_s=0.0)
 
 
 def test_single_server_takes_over_only_complete_copy_of_former_generation() -> None:

@@ -164,7 +164,7 @@ N1, N2, N3 = map(build_node, ("n1", "n2", "n3"))
     ],
 )
 def test_high_availability_is_rejected_with_remedy(nodes: list[Node], constraints: tuple[str, ...], hint: str) -> None:
-    check_high_availability([N1, N2, N3], ROOTLESS)
+    check_high_availability([N1, N2, N3], ROOTLESS, architectures=())
     with pytest.raises(FailedPrecondition) as raised:
-        check_high_availability(nodes, replace(ROOTLESS, constraints=constraints))
+        check_high_availability(nodes, replace(ROOTLESS, constraints=constraints), architectures=())
     assert hint in raised.value.__notes__[0]

@@ -188,7 +188,7 @@ def test_node_with_writable_directory_leaves_only_after_service_has_moved() -> N
     (first,) = hosts.start(binding())
     hosts.start(binding("/etc/app", read_only=True, name="reader"))
     with pytest.raises(FailedPrecondition, match=r"has the data in /srv/data \(web\): make sure"):
-        nodes.drain_and_demote_node(hosts.state, first, None)
+        nodes.drain_and_demote_node(hosts.state, first, None, last_images="")
     hosts.lose_node(first)
     hosts.advance_time(60)
     with pytest.raises(FailedPrecondition, match=r"has the data in /srv/data \(web\)"):

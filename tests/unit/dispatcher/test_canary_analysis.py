@@ -43,7 +43,7 @@ def test_canary_analysis_tolerates_failing_client_that_moves_to_canary_in_later_
 
 @pytest.mark.parametrize(("errors", "failure"), [(2, None), (8, Check.ERRORS)])
 def test_canary_analysis_uses_share_of_current_step_when_clients_are_sticky(errors: int, failure: Check | None) -> None:
-    analysis, stable = CanaryAnalysis(is_sticky=True), ResponseCounts(total=4, errors=1)
+    analysis, stable = CanaryAnalysis(is_sticky=True, baseline_error_ratio=None), ResponseCounts(total=4, errors=1)
     verdict = None
     for percent, canary in [(0.1, ResponseCounts())] * 200 + [(60, ResponseCounts(total=8, errors=errors))] * 10:
         versions = CanaryCounts(version=1, percent=percent, stable=stable, canary=canary)
@@ -55,7 +55,7 @@ def test_canary_analysis_uses_share_of_current_step_when_clients_are_sticky(erro
 
 @pytest.mark.parametrize(("errors", "doubt"), [(1, None), (3, Check.STABLE)])
 def test_canary_analysis_is_in_doubt_after_single_burst_of_stable_errors(errors: int, doubt: Check | None) -> None:
-    analysis = CanaryAnalysis(baseline_error_ratio=0.0)
+    analysis = CanaryAnalysis(baseline_error_ratio=0.0, is_sticky=False)
     stable = ResponseCounts(total=errors, errors=errors)
     versions = CanaryCounts(version=1, percent=50, stable=stable, canary=ResponseCounts())
     analysis.add_row(ServiceTraffic(service_id=ServiceId("id-web"), versions=versions))

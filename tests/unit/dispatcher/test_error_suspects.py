@@ -37,7 +37,7 @@ class Shop:
 
     def __init__(self, swarm: MemorySwarm | None = None, stack: str = "shop") -> None:
         self.swarm = swarm or MemorySwarm(2)
-        self.intake = ReportIntake(self.swarm.state, self.swarm.planning)
+        self.intake = ReportIntake(self.swarm.state, self.swarm.planning, history=None)
         if swarm is None:
             self.add("web", stack)
 

@@ -262,7 +262,7 @@ def test_announced_manager_restart_is_not_reported() -> None:
 class Website:
     def __init__(self, *ports: PortConfig) -> None:
         self.swarm = MemorySwarm(1)
-        self.intake = ReportIntake(self.swarm.state, self.swarm.planning)
+        self.intake = ReportIntake(self.swarm.state, self.swarm.planning, history=None)
         self.traffic = self.intake.traffic
         self.swarm.create_service(endpoint=EndpointSpec(ports=ports))
         self.swarm.settle()

@@ -35,7 +35,7 @@ class Leader:
         self.rate = 1 + world.rng.choice((0, CLOCK_RATE_MARGIN))
         self.frozen_until = 0.0
         self.is_alive = True
-        self.keeper = LeaseKeeper(name, self.state, self.now)
+        self.keeper = LeaseKeeper(name, self.state, self.now, forced_count=0)
         self.catch_up(len(world.log))
 
     @property

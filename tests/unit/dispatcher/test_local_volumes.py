@@ -273,7 +273,7 @@ def test_removing_node_with_last_copy_requires_force_and_reschedules_service() -
         FailedPrecondition,
         match=rf"node {node} has the last copy of data \(db\.1\): run `swarmctl node drain --move-volumes`",
     ):
-        drain_and_demote_node(swarm.state, NodeId(node), None)
+        drain_and_demote_node(swarm.state, NodeId(node), None, last_images="")
     swarm.lose_node(node)
     swarm.advance_time(60)
     with pytest.raises(FailedPrecondition, match=rf"node {node} has the last copy of data \(db\.1\): use --force"):

@@ -141,6 +141,6 @@ def test_volume_warning_check_is_skipped_when_request_is_too_large(
     mounts: int, services: int, is_checked: bool
 ) -> None:
     specs = [replace(a_service_spec("db", replicas=1), task=with_mounts(mounts))] * services
-    notices = collect_volume_warnings(MemorySwarm().state, specs)
+    notices = collect_volume_warnings(MemorySwarm().state, specs, removed=())
     assert notices
     assert (TOO_LARGE not in notices) is is_checked

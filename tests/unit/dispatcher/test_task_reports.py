@@ -152,7 +152,7 @@ def test_leader_change_neither_resolves_nor_repeats_status_alert() -> None:
     for step_s in (0, QUIET_S - 1, 0, 600):
         swarm.now += step_s
         tracked = tracker.update(swarm.list_issues(), alert.notified, swarm.now)
-        assert plan_next_notification(alert, tracked, DeliveryState(), swarm.now) is None
+        assert plan_next_notification(alert, tracked, DeliveryState(), swarm.now, notices=()) is None
         if step_s:
             swarm.send(swarm.first, report=warn("lag"))
 

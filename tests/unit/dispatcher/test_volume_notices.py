@@ -17,7 +17,7 @@ START_FIRST = UpdateConfig(order=UpdateOrder.START_FIRST)
 
 
 def notices_for(swarm: MemorySwarm, spec: ServiceSpec) -> tuple[str, ...]:
-    return collect_volume_warnings(swarm.state, (spec,))
+    return collect_volume_warnings(swarm.state, (spec,), removed=())
 
 
 def add_existing_volume(swarm: MemorySwarm, node: str, name: str, written_at: float) -> None:
@@ -119,4 +119,4 @@ def test_no_pinning_notice_is_shown_when_updating_service_whose_pinned_node_is_d
 
 def test_notices_for_many_new_services_list_the_volumes_once() -> None:
     state, specs = MemorySwarm().state, [with_volume(f"db{number}", source=f"data{number}") for number in range(5)]
-    assert count_calls(lambda: collect_volume_warnings(state, specs))["list_local_volumes"] == 1
+    assert count_calls(lambda: collect_volume_warnings(state, specs, removed=()))["list_local_volumes"] == 1

@@ -50,8 +50,8 @@ def test_index_slot_of_removed_node_is_reused_only_after_its_last_task_exits() -
 
 def test_reservation_on_unknown_node_is_counted_once_node_is_added() -> None:
     reservations = ResourceReservations(NodeIndex())
-    reservations.reserve_for_task(TaskId("t1"), WEB, Placement(NodeId("late")))
-    reservations.reserve_for_task(TaskId("t1"), WEB, Placement(NodeId("late")))
+    reservations.reserve_for_task(TaskId("t1"), WEB, Placement(NodeId("late")), counted=True)
+    reservations.reserve_for_task(TaskId("t1"), WEB, Placement(NodeId("late")), counted=True)
     reservations.fleet.add_or_update_node(a_node("late", cpus=4))
     assert len(reservations.place_tasks(WEB, [TaskId("t2"), TaskId("t3")], 0.0)) == 1
 
@@ -110,7 +110,7 @@ def test_new_leader_restores_device_assignments() -> None:
     second = ResourceReservations(NodeIndex())
     second.fleet.add_or_update_node(node)
     for name in "zx":
-        second.reserve_for_task(TaskId(name), group, assigned[name])
+        second.reserve_for_task(TaskId(name), group, assigned[name], counted=True)
     assert second.place_tasks(group, [TaskId("w")], 0.0) == [assigned["y"]]
 
 

@@ -26,7 +26,12 @@ from swarmbus.gateway.plane.resources.access_log import append_with_rotation
 )
 def test_client_ip_is_last_untrusted_address_in_x_forwarded_for(forwarded_for: bytes, client: str) -> None:
     forwarding = ForwardingHeaders(
-        "10.0.0.1", scheme="http", local_address="10.0.0.9", port=80, is_proxy=lambda host: host.startswith("10.")
+        "10.0.0.1",
+        scheme="http",
+        local_address="10.0.0.9",
+        port=80,
+        is_proxy=lambda host: host.startswith("10."),
+        is_balancer=False,
     )
     assert forwarding.identify({b"x-forwarded-for": forwarded_for}).address == client
 

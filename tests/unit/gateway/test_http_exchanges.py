@@ -42,7 +42,9 @@ class Harness:
         self.target = BackendTarget("t", "127.0.0.1", 1)
         self.pool.replace([self.target], self.now)
         self.client = HttpPeerBuffers(HttpMessageParser(4096))
-        client_info = ForwardingHeaders("192.0.2.1", scheme="http", local_address="127.0.0.1", port=80)
+        client_info = ForwardingHeaders(
+            "192.0.2.1", scheme="http", local_address="127.0.0.1", port=80, is_proxy=None, is_balancer=False
+        )
         self.traffic = TrafficCounters()
         self.exchanges = HttpProxyStateMachine(
             self.client, client_info, self.settings, self.pool, RequestMeter(self), is_encrypted=False
@@ -95,7 +97,7 @@ class Harness:
                 task.is_shared = self.is_shared
                 exchanges.on_task_connected(task, self.target)
             elif isinstance(act, DialBackendAction):
-                exchanges.on_task_unavailable()
+                exchanges.on_task_unavailable(retry_after_s=0)
 
     def client_receives(self) -> bytes:
         """Flush and return the data sent to the client."""

@@ -188,9 +188,11 @@ def test_http2_client_gets_goaway_frame_with_explanation() -> None:
 
 
 def test_gateway_generated_response_closes_connection() -> None:
-    response = local_response_bytes(404, b"\r\nx: y", b"no\n", with_body=True)
+    response = local_response_bytes(404, b"\r\nx: y", b"no\n", with_body=True, closes=True)
     assert response == b"HTTP/1.1 404 Not Found\r\nx: y\r\ncontent-length: 3\r\nconnection: close\r\n\r\nno\n"
-    assert local_response_bytes(404, b"", b"no\n", with_body=False).endswith(b"\r\nconnection: close\r\n\r\n")
+    assert local_response_bytes(404, b"", b"no\n", with_body=False, closes=True).endswith(
+        b"\r\nconnection: close\r\n\r\n"
+    )
 
 
 PLAIN = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length: 3\r\nConnection: keep-alive\r\nETag: y\r\n\r\nabc"

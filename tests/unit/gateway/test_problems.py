@@ -19,7 +19,9 @@ def route(port: int, service: str, host: str = "") -> Route:
 
 def test_port_problems_are_attributed_to_their_service() -> None:
     routes = [route(80, "a", "a.org"), route(80, "b", "b.org"), route(81, "c"), route(82, "d")]
-    found = collect_port_problems(routes, {"81/tcp": "taken"}, [{}, {"80/tcp/b": "silent", "81/tcp": "silent"}], "")
+    found = collect_port_problems(
+        routes, {"81/tcp": "taken"}, [{}, {"80/tcp/b": "silent", "81/tcp": "silent"}], "", refusing=()
+    )
     assert found == (
         PortProblem(port="80/tcp", service_id="b", cause="silent"),
         PortProblem(port="81/tcp", service_id="c", cause="taken", is_closed=True),
@@ -46,7 +48,7 @@ def test_late_failure_of_task_that_left_route_is_not_recorded() -> None:
 
 def test_port_problem_report_is_size_limited_and_lists_proxy_worker_failure_first() -> None:
     routes = [route(number, f"s{number}") for number in range(1, 200)]
-    found = collect_port_problems(routes, {each.port_key: "x" * 5000 for each in routes}, [], "lost")
+    found = collect_port_problems(routes, {each.port_key: "x" * 5000 for each in routes}, [], "lost", refusing=())
     assert found[0] == PortProblem(cause="lost")
     assert len(found) == PROBLEMS_MAX
     assert all(len(each.cause) <= CAUSE_CHARACTERS_MAX for each in found)

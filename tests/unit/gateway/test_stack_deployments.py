@@ -393,7 +393,7 @@ def test_errors_do_not_name_objects_of_other_stacks() -> None:
     error: SwarmError = AlreadyExists(
         "port 80 is published by service 'prod_www' (prod-www), not by site_www or x-prod_www"
     )
-    filtered = bounds.mask_names_in_error(error)
+    filtered = bounds.mask_names_in_error(error, requested_name="")
     assert isinstance(filtered, AlreadyExists)
     assert str(filtered) == (
         "port 80 is published by service '(outside your stacks)' ((outside your stacks)), not by site_www or x-prod_www"
@@ -404,14 +404,16 @@ def test_errors_do_not_name_objects_of_other_stacks() -> None:
         == "the service name 'prod_www' is taken by (outside your stacks)"
     )
     wrong = bounds.mask_names_in_error(
-        InvalidArgument.at("secret", "is used by services prod_www, site_www", "site_key")
+        InvalidArgument.at("secret", "is used by services prod_www, site_www", "site_key"), requested_name=""
     )
     assert "prod" not in repr((wrong.details, str(wrong)))
 
 
 def test_error_dependents_omit_services_of_other_stacks() -> None:
     dependents = Dependents(target_type="secret", target="site_key", noun="services", names="prod_www, site_www")
-    masked = StackScope(CI, INVENTORY).mask_names_in_error(InvalidArgument("", Details(dependents=dependents)))
+    masked = StackScope(CI, INVENTORY).mask_names_in_error(
+        InvalidArgument("", Details(dependents=dependents)), requested_name=""
+    )
     assert masked.details.dependents == replace(dependents, names="(outside your stacks), site_www")
 
 

@@ -152,7 +152,7 @@ def test_address_is_available_only_on_node_that_admits_port(public_hosts: dict[N
     service = Service(id=ServiceId("s"), spec=spec, endpoint=Endpoint(ports=spec.endpoint.ports))
     (address,) = list_published_addresses(service, nodes, public_hosts)
     blocked = NodeFirewalls(nodes).find_blocked_ports(spec)
-    assert describe_address(with_blocked_ports(address, blocked, nodes), "It") == expected
+    assert describe_address(with_blocked_ports(address, blocked, nodes), "It", is_ready=True) == expected
 
 
 @pytest.mark.parametrize("host", ["", "localhost", "127.0.0.1", "::1", "a b", "a.test\r\nCookie: x", "fe80::1%eth0"])

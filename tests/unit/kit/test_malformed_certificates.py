@@ -48,7 +48,7 @@ YEAR_ZERO = expire_in_year_zero()
 @pytest.mark.parametrize("pem", [UNKNOWN_VERSION, UNKNOWN_CURVE, YEAR_ZERO], ids=["version", "curve", "date"])
 def test_malformed_certificate_is_rejected_with_reason(pem: bytes) -> None:
     assert find_certificate_problem(pem + KEY) == "it contains an invalid certificate"
-    (problem,) = validate_root_ca(pem, KEY, current=b"", now=0.0)
+    (problem,) = validate_root_ca(pem, KEY, current=b"", now=0.0, signers=())
     assert problem.reason == "is not a PEM certificate"
 
 

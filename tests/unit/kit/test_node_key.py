@@ -15,9 +15,9 @@ OLD, NEW, WRONG = (bytes([number]) * 32 for number in (1, 2, 3))
 
 def test_unencrypted_node_key_needs_no_unlock_key(tmp_path: Path) -> None:
     key, path = generate_key(), tmp_path / "key"
-    save_key(path, key)
+    save_key(path, key, unlock_keys=())
     assert not is_key_file_encrypted(path)
-    assert load_key(path) == key
+    assert load_key(path, unlock_keys=()) == key
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 

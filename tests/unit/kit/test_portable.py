@@ -60,11 +60,13 @@ def test_spawned_process_has_own_session_files_environment_and_default_signals(t
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGPIPE
     assert (session, output.read_text()) == (pid, "first a=b\n")
     with pytest.raises(FileNotFoundError):
-        portable.spawn_in_new_session(str(tmp_path / "missing"), ["missing"], {})
+        portable.spawn_in_new_session(str(tmp_path / "missing"), ["missing"], {}, file_actions=())
 
 
 def test_process_is_limited_and_signaled_until_it_exits() -> None:
-    pid = portable.spawn_in_new_session(sys.executable, [sys.executable, "-c", "import signal; signal.pause()"], {})
+    pid = portable.spawn_in_new_session(
+        sys.executable, [sys.executable, "-c", "import signal; signal.pause()"], {}, file_actions=()
+    )
     with open(portable.pidfd_open(pid), "rb", buffering=0) as pidfd:
         try:
             assert not os.get_inheritable(pidfd.fileno())

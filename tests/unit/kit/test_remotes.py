@@ -73,7 +73,7 @@ def test_manager_selection_skips_excluded_managers_and_those_without_certificate
     rng = random.Random(SEED)
     assert remotes.select_manager(rng, {NodeId("m1")}) is None
     assert remotes.select_manager(rng) == peer(1)
-    assert WeightedManagerSelector().select_manager(rng) is None
+    assert WeightedManagerSelector(peers=()).select_manager(rng) is None
 
 
 def test_find_manager_prefers_id_over_address() -> None:

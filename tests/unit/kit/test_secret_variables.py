@@ -36,7 +36,7 @@ OPT_IN = (
     ],
 )
 def test_template_references_are_found_without_rendering(text: str, found: list[tuple[str, str]]) -> None:
-    assert list(find_referenced_secrets(text)) == found
+    assert list(find_referenced_secrets(text, budget=None)) == found
 
 
 def test_only_process_tasks_have_secret_variables() -> None:

@@ -57,7 +57,7 @@ def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
         OverlayPeer(addr="10.0.0.2", port=4245, last_handshake_at=NOW - PEER_TIMEOUT_S - 1),
         OverlayPeer(addr="10.0.0.3", port=4246),
     )
-    found = list(check_peer_connectivity(peers, NOW))
+    found = list(check_peer_connectivity(peers, NOW, unreachable=()))
     assert [each.level for each in found] == [FindingSeverity.WARNING, FindingSeverity.WARNING, FindingSeverity.FINE]
     assert "10.0.0.3" in found[1].what
     assert "port 4246" in found[1].remedy
@@ -73,7 +73,9 @@ def test_failed_probes_override_recent_handshake() -> None:
 
 
 def test_remedy_for_peer_behind_nat_omits_port_of_its_router() -> None:
-    (found,) = check_peer_connectivity((OverlayPeer(addr="203.0.113.3", port=15842, is_behind_nat=True),), NOW)
+    (found,) = check_peer_connectivity(
+        (OverlayPeer(addr="203.0.113.3", port=15842, is_behind_nat=True),), NOW, unreachable=()
+    )
     assert "swarmctl why" in found.remedy
     assert "15842" not in found.remedy
 
@@ -106,7 +108,7 @@ def test_firewall_that_drops_forwarding_is_reported_with_required_rules() -> Non
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         return [
             (each.what.split(" blocks ")[0], each.remedy)
-            for each in blocked_forwarding_findings(json.loads(output)["nftables"])
+            for each in blocked_forwarding_findings(json.loads(output)["nftables"], has_ipv6=False)
         ]
 
     (plain, remedy), (dynamic, other) = found()

@@ -64,7 +64,9 @@ SERVICES = (
     service(FRONT, ("web",), (), "t1"),
     service(FRONT, ("empty",), ()),
 )
-NAMES = ClusterDnsRecords(NETWORKS, {each.id: each for each in TASKS}, SERVICES, {TaskId("t1"): ("c0ffee",)})
+NAMES = ClusterDnsRecords(
+    NETWORKS, {each.id: each for each in TASKS}, SERVICES, {TaskId("t1"): ("c0ffee",)}, is_complete=True
+)
 
 
 def resolve(name: str, kind: int = dns.A, on: tuple[NetworkId, ...] = (BACK,)) -> tuple[int, set[str]] | None:

@@ -294,7 +294,9 @@ def snapshot() -> tuple[list[bytes], StoreState]:
     state = StoreState()
     for sequence in range(500):
         state.apply(proposal(sequence, 1000))
-    return list(encode_parts(Head(9, 2, state.version, MembershipConfiguration()), state.take_snapshot())), state
+    return list(
+        encode_parts(Head(9, 2, state.version, MembershipConfiguration()), state.take_snapshot(), audit=())
+    ), state
 
 
 def test_snapshot_round_trips_state_and_sessions() -> None:

@@ -436,7 +436,7 @@ def test_h11_late_snapshot_is_ignored_when_log_already_covers_it(group: Group) -
     leader = start_and_write(group)
     follower = follower_of(group, leader)
     assembly = SnapshotAssembler()
-    for payload in encode_parts(leader.build_snapshot_header(), leader.machine.state.take_snapshot()):
+    for payload in encode_parts(leader.build_snapshot_header(), leader.machine.state.take_snapshot(), audit=()):
         assembly.add_payload(payload)
     for _ in range(5):
         group.write(leader)

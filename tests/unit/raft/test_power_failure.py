@@ -136,7 +136,7 @@ def test_snapshots_are_durable_and_never_replaced_by_incomplete_state(tmp_path: 
 
     def receive(index: int, parts: slice) -> None:
         incoming = recovered.snapshots.start_receiving(index)
-        for part in list(encode_parts(Head(index, 2, 0, MembershipConfiguration()), frozen))[parts]:
+        for part in list(encode_parts(Head(index, 2, 0, MembershipConfiguration()), frozen, audit=()))[parts]:
             incoming.write(part)
         recovered.snapshots.install(incoming, index)
 

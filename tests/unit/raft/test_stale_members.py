@@ -343,7 +343,7 @@ def test_delayed_handshake_from_dead_process_is_not_mistaken_for_duplicate_membe
 
 def test_handshake_counters_survive_restart_but_reset_for_new_incarnation(tmp_path: Path) -> None:
     counter_file = CounterFile(tmp_path, "me")
-    counter_file.counters.count_handshake("them", ReportedState(), (1, 1), 0.0)
+    counter_file.counters.count_handshake("them", ReportedState(), (1, 1), 0.0, members=())
     counter_file.sync()
     assert CounterFile(tmp_path, "me").counters.memory((1, 1), (1, 1)).meetings["them"].written == 1
     assert not CounterFile(tmp_path, "another").counters.memory((1, 1), (1, 1)).meetings
@@ -355,7 +355,7 @@ def test_handshake_counters_survive_restart_but_reset_for_new_incarnation(tmp_pa
 
 def test_handshake_counter_is_sent_only_after_sync() -> None:
     counters = HandshakeCounters("me")
-    counters.count_handshake("them", ReportedState(), (1, 1), 0.0)
+    counters.count_handshake("them", ReportedState(), (1, 1), 0.0, members=())
     assert counters.memory((1, 1), (1, 1)).meetings["them"].written == 0
     counters.mark_persisted()
     assert counters.memory((1, 1), (1, 1)).meetings["them"].written == 1
@@ -364,7 +364,7 @@ def test_handshake_counter_is_sent_only_after_sync() -> None:
 def test_handshake_counter_of_least_recently_seen_peer_is_evicted_first() -> None:
     counters = HandshakeCounters("me")
     for number in range(PEERS_MAX + 1):
-        counters.count_handshake(f"m{number}", ReportedState(), (1, 1), 0.0)
+        counters.count_handshake(f"m{number}", ReportedState(), (1, 1), 0.0, members=())
     known = counters.memory((1, 1), (1, 1)).meetings
     assert len(known) == PEERS_MAX
     assert "m0" not in known

@@ -177,7 +177,7 @@ def test_snapshot_with_unknown_content_is_rejected() -> None:
     state = StoreState()
     state.apply(transaction("c", 1, "n"))
     configuration = group_of(NEWER)
-    head, *parts = encode_parts(Head(5, 1, 1, configuration), state.take_snapshot())
+    head, *parts = encode_parts(Head(5, 1, 1, configuration), state.take_snapshot(), audit=())
     assembly = SnapshotAssembler()
     assembly.add_payload(head)
     raw = msgspec.msgpack.decode(parts[0])

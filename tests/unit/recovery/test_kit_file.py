@@ -24,7 +24,7 @@ A7nQnQ==
 
 
 def test_version_1_kit_gives_same_keys() -> None:
-    kit = parse_kit(VERSION_1)
+    kit = parse_kit(VERSION_1, name="the text")
     assert (kit, kit.key_id) == (KIT, "20e87d4e4539fc1b")
     assert derive_data_key(kit.master_key) == "20dd0f47535aeed15a8f6f1959ec644fb79bb9f901b5164d6309fe731ae7a6a7"
     assert "sample" not in repr(kit)

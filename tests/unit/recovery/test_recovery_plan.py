@@ -58,7 +58,7 @@ class Recovered(NewCluster):
 
         def plan():
             return plan_recovery(
-                saved, newest, save(self), claimed=(), is_rehearsal=is_rehearsal, now=self.now, **options
+                saved, newest, save(self), claimed=(), is_rehearsal=is_rehearsal, now=self.now, **options, copied=()
             )
 
         self.store(plan().foundation)
@@ -427,7 +427,9 @@ def assign(saved, sizes, free, **description):
     host = HostUsage(cpus=1, busy_millicpus=0, memory_bytes=1, used_memory_bytes=0)
     disks = {name: DiskUsage(path="/state", size_bytes=100 * GIB, free_bytes=size * GIB) for name, size in free.items()}
     nodes = [replace(each, description=replace(each.description, **description)) for each in map(a_node, free)]
-    return assign_nodes(items, saved, nodes, [NodeUsage(node_id=x, host=host, disks=(disks[x],)) for x in free])
+    return assign_nodes(
+        items, saved, nodes, [NodeUsage(node_id=x, host=host, disks=(disks[x],)) for x in free], image_bytes=0
+    )
 
 
 def test_placement_keeps_volumes_of_task_together_and_checks_space():

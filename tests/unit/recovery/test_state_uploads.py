@@ -250,7 +250,7 @@ def test_cluster_selection_needs_user_when_two_clusters_wrote(
     old_until: float, at: float | None, expected: str
 ) -> None:
     clusters = [build_cluster("old", 1, old_until), build_cluster("new", 5, 9, "old")]
-    assert select_cluster(clusters, cluster_id="ol").id == "old"
+    assert select_cluster(clusters, cluster_id="ol", at=None).id == "old"
     if expected:
         assert select_cluster(clusters, at=at and at * DAY).id == expected
     else:
@@ -261,7 +261,7 @@ def test_cluster_selection_needs_user_when_two_clusters_wrote(
 def test_cluster_selection_never_falls_back_silently() -> None:
     old, new = build_cluster("old", 1, 2), build_cluster("new", 5, 9, "old")
     with pytest.raises(FailedPrecondition, match="is missing"):
-        select_cluster([old, replace(new, states=())])
+        select_cluster([old, replace(new, states=())], at=None)
     with pytest.raises(NotFound, match="backups from 1970-01-02"):
         select_cluster([old, new], at=5.0)
 

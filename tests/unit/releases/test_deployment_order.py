@@ -131,7 +131,7 @@ def test_deploy_prints_address_of_node_that_serves_published_port(port: str, exp
         a_node("edge", status=replace(ready, addr="192.0.2.3")),
     ]
     (address,) = list_published_addresses(service, nodes)
-    assert describe_address(address, "It") == f"It is available {expected}"
+    assert describe_address(address, "It", is_ready=True) == f"It is available {expected}"
 
 
 def test_django_example_starts_migration_before_application() -> None:
@@ -145,5 +145,5 @@ def test_django_example_starts_migration_before_application() -> None:
 
 def test_deploy_result_does_not_report_application_without_replicas_as_running() -> None:
     spec = ServiceSpec(annotations=Annotations(name="blog_web"), mode=Replicated(replicas=0))
-    result = format_deploy_result("blog", [Service(id="s", spec=spec)], (), is_ready=True)
+    result = format_deploy_result("blog", [Service(id="s", spec=spec)], (), is_ready=True, as_lines=False, ailing=())
     assert result == "blog is deployed with 0 replicas of blog_web (run `swarmctl service scale blog_web=1`)"

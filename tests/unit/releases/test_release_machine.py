@@ -60,7 +60,11 @@ class Leader:
         return ReleaseStep(verb=verb, name=name, spec=spec, service_id=old.id, old=old.spec)
 
     def run(self, requests_max: int = 100_000) -> ReleaseState:
-        machine, event, probes = ReleaseMachine(self.plan, self.status, self.precedent), None, []
+        machine, event, probes = (
+            ReleaseMachine(self.plan, self.status, self.precedent, verifies=True, hosts=None),
+            None,
+            [],
+        )
         for _ in range(requests_max):
             actions, request = machine.step(self.swarm.now, event)
             for action in actions:

@@ -32,7 +32,7 @@ from tests.support.seeds import SEED
 
 
 def new_child() -> ChildStateMachine:
-    return ChildStateMachine("raft", random.Random(1))
+    return ChildStateMachine("raft", random.Random(1), has_served=False)
 
 
 def state_of(child: ChildStateMachine) -> ChildState:
@@ -143,7 +143,12 @@ def test_child_invariants_hold_for_random_events() -> None:
     print(f"seed {seed}")  # noqa: T201
     rng = random.Random(seed)
     for _ in range(300):
-        child, now, running, stop_requested = ChildStateMachine("ca", random.Random(rng.random())), 0.0, 0, False
+        child, now, running, stop_requested = (
+            ChildStateMachine("ca", random.Random(rng.random()), has_served=False),
+            0.0,
+            0,
+            False,
+        )
         for _ in range(60):
             now += rng.expovariate(0.5)
             choices: list[ChildEvent] = [ChildReady(), TimerExpired(), StopRequested(force=rng.random() < 0.3)]

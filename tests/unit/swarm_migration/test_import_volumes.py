@@ -30,7 +30,7 @@ def a_task(host, state="running", **fields):
 
 def test_stopped_start_first_service_is_rejected():
     spec = replace(with_volume(), update=UpdateConfig(order=UpdateOrder.START_FIRST))
-    [check] = check_volumes(MemorySwarm(2).state, spec, [a_task("far", "shutdown")], {})
+    [check] = check_volumes(MemorySwarm(2).state, spec, [a_task("far", "shutdown")], {}, stopped_slots=None)
     assert check.rejects
 
 
@@ -42,7 +42,7 @@ def test_pin_on_another_node_rejects_import(host, text):
     swarm = MemorySwarm(2)
     add_copies(swarm, "n1", "n2")
     pin(swarm, "n1")
-    [check] = check_volumes(swarm.state, with_volume(), [a_task(host)], {})
+    [check] = check_volumes(swarm.state, with_volume(), [a_task(host)], {}, stopped_slots=None)
     assert (check.rejects, text in check.text) == (True, True)
 
 

@@ -102,7 +102,7 @@ class Cluster:
     def snapshots_on_dashboard(self) -> list[str]:
         state = self.swarm.state
         storage = StorageObjects(local=list_with_backups(state, Filters()), problems=tuple(find_backup_problems(state)))
-        [volume] = build_storage_view(storage, tuple(state.services.values()), (), {})["volumes"]
+        [volume] = build_storage_view(storage, tuple(state.services.values()), (), {}, issues=())["volumes"]
         return [each["id"] for each in volume["backup"]["saved"]]
 
     def issues(self) -> list[Issue]:
@@ -164,7 +164,7 @@ def test_dump_recipe_is_reported_before_node_checks_files(
 def test_node_with_backups_is_removed_only_with_force(cluster: Cluster) -> None:
     message = "stores the backups of data in /srv/backup: .*volume backup data --to.*service rm store.*--force"
     with pytest.raises(FailedPrecondition, match=message):
-        drain_and_demote_node(cluster.swarm.state, cluster.node, None)
+        drain_and_demote_node(cluster.swarm.state, cluster.node, None, last_images="")
     with pytest.raises(FailedPrecondition, match=f"is ready.*{message}"):
         cluster.remove_node()
     cluster.swarm.set_node_state(cluster.node, NodeState.DOWN)
@@ -293,7 +293,7 @@ def test_image_store_volume_is_listed_as_used() -> None:
     entries = list_with_backups(swarm.state, Filters(names=("images",)))
     [row] = build_rows_by_volume_name(entries, swarm.state.nodes, swarm.now)
     assert "images-2" in row
-    view = build_storage_view(StorageObjects(local=entries), tuple(swarm.state.services.values()), (), {})
+    view = build_storage_view(StorageObjects(local=entries), tuple(swarm.state.services.values()), (), {}, issues=())
     assert [each["system"] for each in view["volumes"]] == [True]
     pinned_by_user = replace(entries[0].volume, kept=True)
     assert not is_system_volume(pinned_by_user, {find_system_volume(swarm.service("images-2").spec)})

@@ -34,7 +34,16 @@ class Repository:
 
     def start(self, volume: list[Bookmark], *tags: str, **options: Any) -> Snapshot:
         lineage, volume[:] = plan_backup(
-            group_branches(self.snapshots), volume, f"b{self.count:011x}", self.now, **options
+            group_branches(self.snapshots),
+            volume,
+            f"b{self.count:011x}",
+            self.now,
+            **options,
+            destination="",
+            is_empty=False,
+            was_empty=False,
+            may_adopt=True,
+            supersedes_all=False,
         )
         return self.build(*lineage.format_tags(), *tags)
 
@@ -80,7 +89,7 @@ def test_open_branches_are_exactly_snapshots_without_descendants(seed: int) -> N
 def test_restore_closes_branch_until_its_writer_returns() -> None:
     repository, volume = Repository(), []
     first, second = repository.save(volume), repository.save(volume)
-    restored = [bookmark_restore(group_branches(repository.snapshots), first)]
+    restored = [bookmark_restore(group_branches(repository.snapshots), first, destination="")]
     repository.start(restored)  # killed
     third, fourth = (repository.save(restored, "--keep-last=1") for _ in range(2))
     assert repository.snapshots == [first, second, fourth]

@@ -250,7 +250,7 @@ def select(newest, until=1000, pinned=None):
     async def read(source, _repository):
         return Listing(snapshots=list_snapshots(10, 20, 30)) if source.until else newest
 
-    return asyncio.run(select_item(read, sources, DATA, pinned, SnapshotSelector(until=until)))
+    return asyncio.run(select_item(read, sources, DATA, pinned, SnapshotSelector(until=until), deployed_at=0.0))
 
 
 def test_recovery_uses_predecessor_only_up_to_its_time():

@@ -606,7 +606,7 @@ def test_precopy_pass_resumes_after_disconnect_but_final_pass_fails(
 
 
 def test_receiver_waits_until_previous_receiver_has_cleaned_up(destination: Path) -> None:
-    second = VolumeReceiver(destination, SECRET)
+    second = VolumeReceiver(destination, SECRET, replaces=False)
     thread = threading.Thread(target=second.create_staging_directory)
     with receiving(destination):
         (marker := destination.parent / ".arriving-data" / "marker").touch()

@@ -259,7 +259,9 @@ def test_unavailable_volume_is_shown_as_failure_only_when_service_needs_it() -> 
         {"what": "web.1 waits", "mend": "go", "waits": True, "volumes": ["data"], "service": "web"},
         {"what": "volume old is away", "mend": "look", "waits": False, "volumes": ["old"], "service": ""},
     ]
-    assert "old: volume old is away\n  to fix: look" in "\n".join(render_as_plain_text(seen, width=80))
+    assert "old: volume old is away\n  to fix: look" in "\n".join(
+        render_as_plain_text(seen, width=80, table_width=None)
+    )
 
 
 def test_only_public_http_ports_get_links() -> None:

@@ -57,7 +57,7 @@ def test_desired_task_count_of_global_job_excludes_completed_tasks() -> None:
 @pytest.mark.parametrize(("wanted", "expected"), [(TaskState.COMPLETE, {"Index": 0}), (TaskState.RUNNING, None)])
 def test_first_job_run_has_iteration_index_zero(wanted: TaskState, expected: object) -> None:
     task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, desired_state=wanted)
-    assert to_docker.task_to_json(task, {}, NetworkAddressFormatter()).get("JobIteration") == expected
+    assert to_docker.task_to_json(task, {}, NetworkAddressFormatter(), published=()).get("JobIteration") == expected
 
 
 @pytest.mark.parametrize(("name", "expected"), [("docker", "28.2.2"), ("swarmbus", "swarmbus 28.2.2")])
@@ -88,7 +88,7 @@ def test_network_addresses_include_prefix_length() -> None:
     assert [each["Addr"] for each in document] == WITH_PREFIX
     assert all("/" in each["Addr"] and ip_interface(each["Addr"]) for each in document)
     task = Task(id=TaskId("t"), service_id=found.id, spec_version=1, networks=HELD)
-    held = to_docker.task_to_json(task, {}, NetworkAddressFormatter((NETWORK,)))["NetworksAttachments"]
+    held = to_docker.task_to_json(task, {}, NetworkAddressFormatter((NETWORK,)), published=())["NetworksAttachments"]
     assert [address for each in held for address in each["Addresses"]] == WITH_PREFIX
     assert held[0]["Network"]["Spec"]["Name"] == "front"
     assert held[0]["Network"]["DriverState"] == {"Name": "overlay"}
@@ -139,7 +139,10 @@ def test_invalid_timestamps_do_not_break_serialization(timestamp: float) -> None
     task = Task(
         id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, status=status, meta=Meta(created_at=timestamp)
     )
-    assert to_docker.task_to_json(task, {}, NetworkAddressFormatter())["Status"]["Timestamp"] == "0001-01-01T00:00:00Z"
+    assert (
+        to_docker.task_to_json(task, {}, NetworkAddressFormatter(), published=())["Status"]["Timestamp"]
+        == "0001-01-01T00:00:00Z"
+    )
     document = json.loads(json.dumps(build_dashboard_state((), (), (), (task,), (), now=1.0), allow_nan=False))
     assert (document["tasks"][0]["since"], document["tasks"][0]["created"]) == (0, 0)
 

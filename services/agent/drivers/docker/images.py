@@ -99,7 +99,7 @@ class ImagePuller:
         """The time of each unresponsive registry's last timeout."""
 
     async def ensure_image(
-        self, image: str, logins: Iterable[str], on_progress: Callable[[str], None], *, checks_registry: bool = False
+        self, image: str, logins: Iterable[str], on_progress: Callable[[str], None], *, checks_registry: bool
     ) -> str:
         """Ensure that an image is on the node, and return a status message with the digest that its name resolved to.
 

@@ -52,7 +52,7 @@ class TaskAccess(NamedTuple):
 
 
 def expose_paths_args(
-    access: TaskAccess, *, named: Iterable[Path] = (), exact: Iterable[Path] = (), hidden: Collection[Path] = ()
+    access: TaskAccess, *, named: Iterable[Path], exact: Iterable[Path], hidden: Collection[Path]
 ) -> Iterator[str]:
     """Yield the options that expose these host paths and nothing else.
 

@@ -436,7 +436,7 @@ class RegistryRepository:
             raise Rejected(f"the default variables of {self.display_name} exceed {TASK_DEFAULTS_BYTES_MAX} bytes")
         return found, defaults
 
-    def download_and_verify(self, kind: str, digest: str, target: IO[bytes], max_bytes: int | None = None) -> None:
+    def download_and_verify(self, kind: str, digest: str, target: IO[bytes], max_bytes: int | None) -> None:
         """Download a manifest or blob in full, and verify its digest."""
         from http.client import HTTPConnection, HTTPException  # noqa: PLC0415 - as for tarfile
 

@@ -530,7 +530,7 @@ class ProcessController:
         write_atomic(self._directory / "prepared.json", msgspec.json.encode(prepared))
 
     def _write_secrets_and_configs(
-        self, bundle: api.TaskBundle, ports: tuple[ChosenPort, ...], isolation: IsolationSettings | None = None
+        self, bundle: api.TaskBundle, ports: tuple[ChosenPort, ...], isolation: IsolationSettings | None
     ) -> dict[str, str]:
         """Write secrets and configs, and return the variables that point to their directories, if there are any."""
         user = process_spec.get_effective_user(bundle.container, isolation)
@@ -550,7 +550,7 @@ class ProcessController:
         return {name: str(path) for name, path in paths.items() if path.exists()}
 
     def _ensure_volume_directories(
-        self, bundle: api.TaskBundle, isolation: IsolationSettings | None = None
+        self, bundle: api.TaskBundle, isolation: IsolationSettings | None
     ) -> dict[int, Path]:
         """Return the directories of the task's volumes, creating missing ones with the task's user as the owner."""
 

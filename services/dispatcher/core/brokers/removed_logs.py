@@ -42,7 +42,7 @@ class RemovedTaskSearch:
         subscription_id: SubscriptionId,
         request: SubscribeLogs,
         requested: Mapping[NodeId, Collection[TaskId]],
-        can_read: LogPermission | None = None,
+        can_read: LogPermission | None,
     ) -> None:
         """``requested`` has the tasks whose logs the subscription requests directly."""
         selector = request.selector

@@ -110,7 +110,7 @@ class _Sample:
 class CanaryAnalysis:
     """The evidence about one canary. Add rows as they arrive, and call ``evaluate`` once per report interval."""
 
-    def __init__(self, *, is_sticky: bool = False, baseline_error_ratio: float | None = None) -> None:
+    def __init__(self, *, is_sticky: bool, baseline_error_ratio: float | None) -> None:
         """``is_sticky`` means that clients keep their version. ``baseline_error_ratio`` is from before the release."""
         self.is_sticky = is_sticky
         self._baseline_error_ratio = baseline_error_ratio

@@ -42,7 +42,7 @@ class Note(Value, frozen=True, kw_only=True):
 
 
 def adapt_service(
-    service: Service, nodes: Sequence[Node], *, pinned: Sequence[Node] = (), keeps_replicas: bool = False
+    service: Service, nodes: Sequence[Node], *, pinned: Sequence[Node], keeps_replicas: bool
 ) -> tuple[Service, list[Note]]:
     """Return a service that can run on the nodes, also after a rollback, and a note for each change.
 

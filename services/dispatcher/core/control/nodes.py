@@ -104,9 +104,7 @@ def _count_managers(view: StoreView) -> int:
     return sum(node.spec.desired_role is Role.MANAGER for node in view.nodes.values())
 
 
-def drain_and_demote_node(
-    view: StoreView, node_id: NodeId, raft: RaftStatus | None, last_images: str = ""
-) -> RequestResult:
+def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | None, last_images: str) -> RequestResult:
     """Return the write that drains and demotes a node that is about to leave the cluster."""
     node = find_node(view, node_id)
     if node.spec.desired_role is Role.MANAGER:

@@ -145,7 +145,7 @@ def _writes_counted_object(state: StoreState, result: RequestResult) -> bool:
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
 
 
-def check_write_within_quota(state: StoreState, result: RequestResult, user: User | None = None) -> None:
+def check_write_within_quota(state: StoreState, result: RequestResult, user: User | None) -> None:
     """Raise FailedPrecondition if a write exceeds a quota or a share of the ports. ``user`` is None for an admin."""
     check_port_shares(state, result, user)
     if user is not None:

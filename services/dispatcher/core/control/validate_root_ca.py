@@ -29,7 +29,7 @@ KEY_PATH = "ca.signing_ca_key"
 
 
 def validate_root_ca(
-    certificate: bytes, key: bytes, *, current: bytes, now: float, signers: Sequence[ExternalCa] = ()
+    certificate: bytes, key: bytes, *, current: bytes, now: float, signers: Sequence[ExternalCa]
 ) -> tuple[Problem, ...]:
     """Return the problems that prevent rotating to this root certificate.
 

@@ -121,7 +121,7 @@ class _ServiceMemory(Struct, kw_only=True):
 
 
 class LeaseKeeper:
-    def __init__(self, keeper_id: str, view: StoreView, now: float, forced_count: int = 0) -> None:
+    def __init__(self, keeper_id: str, view: StoreView, now: float, forced_count: int) -> None:
         """``keeper_id`` must be unique among all terms of all managers. Every ``now`` is in monotonic seconds."""
         self._prefix = f"{keeper_id}/"
         self._forced_count = forced_count

@@ -55,9 +55,7 @@ _VolumeIndex = dict[tuple[str, str], LocalVolume]
 TOO_LARGE = "the volumes of some services were not checked, because the services are too large or too many"
 
 
-def collect_volume_warnings(
-    view: StoreView, specs: Sequence[ServiceSpec], removed: Container[str] = ()
-) -> tuple[str, ...]:
+def collect_volume_warnings(view: StoreView, specs: Sequence[ServiceSpec], removed: Container[str]) -> tuple[str, ...]:
     """Return one sentence for each new warning about these specs' data. The ``removed`` services are about to go."""
     notices: dict[str, None] = {}
     planned = {each.name: each.spec for each in view.services.values()} | {

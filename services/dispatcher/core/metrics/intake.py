@@ -51,7 +51,7 @@ DURATION_MIN_S, DURATION_MAX_S = 0.001, 60.0
 class ReportIntake:
     """The entry point for the load reports of one leadership term. It adds keys to the loops' work queues."""
 
-    def __init__(self, state: StoreState, planning: ControlLoopRunner, history: MetricsHistory | None = None) -> None:
+    def __init__(self, state: StoreState, planning: ControlLoopRunner, history: MetricsHistory | None) -> None:
         self._state = state
         self._planning = planning
         self._autoscaler = planning.loop(AutoscaleLoop)

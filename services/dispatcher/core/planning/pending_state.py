@@ -149,7 +149,7 @@ class PendingState(ViewWithPendingChanges):
         return events
 
     def add_task_writes(
-        self, writes: IndependentTaskWrites, tag: object, *, emit_events: bool = True
+        self, writes: IndependentTaskWrites, tag: object, *, emit_events: bool
     ) -> tuple[list[ObjectChangeEvent], list[WriteKey]]:
         """Add independent task writes.
 

@@ -85,7 +85,7 @@ def _check_ports_reach_stable(stable: ServiceSpec, canary: ServiceSpec) -> None:
         )
 
 
-def with_canary_status(service: Service, canary: CanaryStatus, detail: str = "", waiting_for_node: str = "") -> Service:
+def with_canary_status(service: Service, canary: CanaryStatus, detail: str, waiting_for_node: str = "") -> Service:
     """Return the service with this canary status, and with a message that describes it unless the update is paused."""
     assert service.update_status is not None
     status = replace(service.update_status, canary=canary)

@@ -58,7 +58,7 @@ class HttpNotification(Struct, frozen=True, kw_only=True):
 
 
 def build_http_notification(
-    kind: AlertFormat, message: AlertNotification, cluster_name: str, now: float, address: str = ""
+    kind: AlertFormat, message: AlertNotification, cluster_name: str, now: float, address: str
 ) -> HttpNotification:
     """Build the request for the receiver at ``address``."""
 

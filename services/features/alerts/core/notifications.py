@@ -151,7 +151,7 @@ def plan_next_notification(
     tracked_issues: Mapping[str, TrackedIssue],
     delivery: DeliveryState,
     now: float,
-    notices: Sequence[Issue] = (),
+    notices: Sequence[Issue],
 ) -> AlertNotification | None:
     """Return the notification to send to a receiver now, or None if nothing is due."""
     if now < delivery.next_at:

@@ -88,9 +88,9 @@ def pack_files(
     names: Sequence[str],
     runtimes: Mapping[str, Sequence[Path]],
     *,
-    env: Mapping[str, str] | None = None,
-    path: Sequence[str] = (),
-    cache: ChunkCache | None = None,
+    env: Mapping[str, str] | None,
+    path: Sequence[str],
+    cache: ChunkCache | None,
 ) -> PackedApplication:
     """Pack an application's files and its runtime directories, keyed by architecture.
 

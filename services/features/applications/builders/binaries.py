@@ -63,7 +63,7 @@ def check_binaries(
     started: Container[str],
     architecture: str,
     available: int,
-    supplied: Iterable[str] = (),
+    supplied: Iterable[str],
 ) -> Iterator[str]:
     """Yield warnings about binaries that the nodes may be unable to load.
 

@@ -118,7 +118,7 @@ def check_app_binaries(
 
 
 def pack_app_files(
-    directory: Path, files: Sequence[str], toolchains: Sequence[Toolchain], cache: ChunkCache | None = None
+    directory: Path, files: Sequence[str], toolchains: Sequence[Toolchain], cache: ChunkCache | None
 ) -> PackedApplication:
     """Pack an application's files with the runtimes and task variables of its toolchains."""
     own = [name for name in files if not name.startswith(f"{RUNTIME_CHANGES}/")]
@@ -137,7 +137,7 @@ def select_build_variables(
     specs: Sequence[ServiceSpec],
     app_variables: Mapping[str, str],
     args: Mapping[str, str],
-    attached: Container[str] = (),
+    attached: Container[str],
 ) -> dict[str, str]:
     """Return the variables for a build: those of the services, then of ``swarmctl env``, then the build arguments.
 

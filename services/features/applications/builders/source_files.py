@@ -95,9 +95,7 @@ def list_excluded_secret_files(
     return _select_files(directory, include, secret_files)[1]
 
 
-def list_build_only_files(
-    directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
-) -> list[str]:
+def list_build_only_files(directory: Path, include: Sequence[str], secret_files: Collection[Path]) -> list[str]:
     """Return the paths of the files that a build reads, but that aren't uploaded because they can contain secrets.
 
     These are the excluded files that git tracks, except ``secret_files``, and the registry settings of package managers.

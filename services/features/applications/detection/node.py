@@ -245,7 +245,7 @@ def _omit_watcher(package: NodePackage, script: str) -> str:
     return next((f"{each} {found[2]}" for each in ("tsx", "ts-node") if package.depends_on(each)), "")
 
 
-def split_build_script(package: NodePackage, commands: Iterable[str] | None = None) -> tuple[list[str], list[str]]:
+def split_build_script(package: NodePackage, commands: Iterable[str] | None) -> tuple[list[str], list[str]]:
     """Return the steps of the build script that migrate a database, and its other steps.
 
     With ``commands``, a step that only its name shows to be a migration counts only if one of them has the same step.

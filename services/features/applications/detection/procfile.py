@@ -218,8 +218,8 @@ def render_stack_file(
     name: str,
     processes: Iterable[str],
     replicas: Mapping[str, int],
-    container_port: int = 0,
-    deployed: Mapping[str, ServiceSpec] | None = None,
+    container_port: int,
+    deployed: Mapping[str, ServiceSpec] | None,
     declared: DeclaredCommands | None = None,
 ) -> str:
     """Return a stack file that is equivalent to a Procfile.

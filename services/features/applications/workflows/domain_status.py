@@ -41,7 +41,7 @@ class DomainStatus(Value, frozen=True, kw_only=True):
         return self.name
 
 
-async def list_domains(context: Context, app: str, *, awaited: Collection[str] = ()) -> list[DomainStatus]:
+async def list_domains(context: Context, app: str, *, awaited: Collection[str]) -> list[DomainStatus]:
     """Return a site's hosts, including those of its stack file. Wait briefly for the certificates of ``awaited``."""
     site, deadline = await fetch_site(context, app), context.clock.monotonic() + CERTIFICATE_TIMEOUT_S
     states = await _fetch_certificate_states(context, site)

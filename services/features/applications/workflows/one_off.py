@@ -34,7 +34,7 @@ from swarmbus.operations.variables_record import add_variables, fetch_variables
 
 @asynccontextmanager
 async def open_one_off_command(
-    context: Context, app: str, command: RunCommand, process: str = ""
+    context: Context, app: str, command: RunCommand, process: str
 ) -> AsyncIterator[ExecSession]:
     """Start a one-off task, and yield the session of the command in it. The task is removed when the context exits."""
     client = context.client

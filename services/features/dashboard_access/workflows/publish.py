@@ -63,7 +63,7 @@ async def require_admin(context: Context) -> None:
 
 
 async def publish_dashboard(
-    context: Context, site: Site, acme: AcmeConfig | None, timeout_s: float, *, allows_catch_all: bool = False
+    context: Context, site: Site, acme: AcmeConfig | None, timeout_s: float, *, allows_catch_all: bool
 ) -> None:
     """Create or update the dashboard's service, and return once it serves the page. Raises a SwarmError.
 

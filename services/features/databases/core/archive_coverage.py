@@ -77,7 +77,7 @@ def find_wal_runs(segments: Mapping[int, bool]) -> list[WalRun]:
 
 
 def find_coverage(
-    backups: Sequence[BaseBackup], runs: Sequence[WalRun], segment_bytes: int, wal_bytes: int = 0
+    backups: Sequence[BaseBackup], runs: Sequence[WalRun], segment_bytes: int, wal_bytes: int
 ) -> Coverage:
     """Combine the base backups and the WAL that are on disk, where the WAL takes ``wal_bytes``."""
     spans = []

@@ -36,7 +36,7 @@ def record_start(job: JobState, now: float) -> JobState:
     return replace(job, attempted_at=now, attempts=job.attempts + 1, needed_bytes=0)
 
 
-def record_outcome(job: JobState, now: float, error: str, needed_bytes: int = 0) -> JobState:
+def record_outcome(job: JobState, now: float, error: str, needed_bytes: int) -> JobState:
     return (
         replace(job, attempted_at=now, error=error, needed_bytes=needed_bytes) if error else JobState(succeeded_at=now)
     )

@@ -62,7 +62,7 @@ class RolePlan:
         chosen: Sequence[str],
         taken: Collection[str],
         *,
-        is_supabase: bool = False,
+        is_supabase: bool,
     ) -> None:
         self.obstacles: list[Obstacle] = []
         self._catalog, self._taken, self._is_supabase = catalog, taken, is_supabase

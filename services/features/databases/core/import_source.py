@@ -131,7 +131,7 @@ def parse_locale(locale: str) -> SortOrder:
     raise InvalidArgument(f"locale {locale!r} is not supported; set a locale such as en-US or C for the import")
 
 
-def find_sort_order(create_database: str, *, sorts_by_code_point: bool = False) -> SortOrder:
+def find_sort_order(create_database: str, *, sorts_by_code_point: bool) -> SortOrder:
     """Return the order that is closest to that of a CREATE DATABASE statement from pg_dump.
 
     A libc locale becomes an ICU locale, because ICU is part of the runtime, and a node may not have the libc locale.

@@ -95,7 +95,7 @@ def choose_single_step(settings: ServerSettings, volume: Volume) -> Step:
 
 
 def choose_member_step(
-    settings: ServerSettings, slot: int, volume: Volume, peers: Peers | None, *, has_origin: bool, waited_s: float = 0.0
+    settings: ServerSettings, slot: int, volume: Volume, peers: Peers | None, *, has_origin: bool, waited_s: float
 ) -> Step:
     """Return a member's next step. ``peers`` is None if the store doesn't respond. Raises FailedPrecondition."""
     marker = volume.marker

@@ -91,7 +91,7 @@ def check_managers(nodes: Iterable[Node], name: str) -> None:
         raise error
 
 
-def check_high_availability(nodes: Iterable[Node], database: Database, architectures: Sequence[str] = ()) -> None:
+def check_high_availability(nodes: Iterable[Node], database: Database, architectures: Sequence[str]) -> None:
     """Raise FailedPrecondition if a cluster can't run a database's members, or couldn't fail over between them."""
     current = sorted((each for each in nodes if each.backed_up_at is None), key=lambda each: (each.name, each.id))
     managers = [each for each in current if each.role is Role.MANAGER]

@@ -115,7 +115,7 @@ class Attachment(Value, frozen=True, kw_only=True):
     """The name of the network to join, or empty if the service connects to 127.0.0.1."""
 
 
-def find_database_problems(database: Database, old: Database | None = None) -> Iterator[Problem]:
+def find_database_problems(database: Database, old: Database | None) -> Iterator[Problem]:
     """Yield the errors in a definition. It can keep the extensions of ``old``, even if this release lacks them."""
     yield from find_name_problems(database.name, database.stack)
     if 0 != database.memory_bytes < (least := MEMORY_BYTES_MIN[database.engine]):
@@ -464,7 +464,7 @@ def get_address(database: Database, *, is_on_network: bool) -> tuple[str, int]:
     return LOOPBACK, database.port
 
 
-def format_url(database: Database, password: str, *, is_on_network: bool = False, user: str = APP_ROLE) -> str:
+def format_url(database: Database, password: str, *, is_on_network: bool = False, user: str) -> str:
     """Return a database's URL. ``password`` is inserted unchanged, so it can be a template."""
     host, port = get_address(database, is_on_network=is_on_network)
     if database.engine is Engine.VALKEY:

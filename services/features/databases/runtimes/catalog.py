@@ -87,7 +87,7 @@ def build_runtime_image(runtimes: RuntimeChoices, stored: StoredLocks = _NO_LOCK
     )
 
 
-def name_runtime_image(runtimes: RuntimeChoices, stored: StoredLocks = _NO_LOCKS) -> str:
+def name_runtime_image(runtimes: RuntimeChoices, stored: StoredLocks) -> str:
     """Return the image's name without a store or a digest, such as ``swarmbus-runtimes/valkey:9.1.0``."""
     ordered = [runtimes[name] for name in sorted(runtimes)]
     engines = "-".join(dict.fromkeys(engine.value for engine, _ in ordered))

@@ -122,7 +122,7 @@ async def attach_database(
     return await _change_requests(context, target.stack, f"db attach {name}", find_changes, deployment)
 
 
-async def detach_database(context: Context, name: str, app: str, *, deployment: Deployment | None = None) -> bool:
+async def detach_database(context: Context, name: str, app: str, *, deployment: Deployment | None) -> bool:
     """Undo ``attach_database``. The database doesn't have to exist."""
     target = await find_target(context, app)
     if not target.stack:

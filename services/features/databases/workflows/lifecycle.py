@@ -176,7 +176,7 @@ def _parse_server(server: Service) -> Database:
 # -- creating and changing
 
 
-def new_instance(name: str, engine: Engine, major_version: int, *, is_preview: bool = False) -> Instance:
+def new_instance(name: str, engine: Engine, major_version: int, *, is_preview: bool) -> Instance:
     """Return an instance with volume names that have never been used."""
     return definitions.build_instance(name, engine, major_version, secrets.token_hex(4), is_preview=is_preview)
 

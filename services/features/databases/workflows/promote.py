@@ -68,7 +68,7 @@ class Switch(Value, frozen=True, kw_only=True):
 
 
 async def promote_database(
-    context: Context, name: str, replaced: str, *, force: bool = False, seen: tuple[str, str] | None = None
+    context: Context, name: str, replaced: str, *, force: bool, seen: tuple[str, str] | None = None
 ) -> str | None:
     """Make ``replaced`` serve the data of ``name``. Returns the name of the previous data, or None if the user declines.
 

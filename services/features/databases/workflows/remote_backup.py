@@ -641,7 +641,7 @@ def _describe_node_outage(node: Node) -> str:
 
 
 async def _apply_job(
-    context: Context, database: Database, remote: RemoteBackup, known: Sequence[Service], image: str = ""
+    context: Context, database: Database, remote: RemoteBackup, known: Sequence[Service], image: str
 ) -> Service:
     client, volume = context.client, get_backed_up_volume(database)
     # A hook needs a running server. The files of a stopped one are consistent.

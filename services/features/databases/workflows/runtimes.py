@@ -173,7 +173,7 @@ async def _check_volume_nodes(
             raise error
 
 
-async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack: str = "") -> str:
+async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack: str) -> str:
     """Return the value of ``container.image`` for a task with these runtimes. Raises a SwarmError.
 
     Only the packages that the cluster lacks are downloaded and uploaded. ``stack`` selects that stack's part of the

@@ -58,9 +58,7 @@ exec pg_dump --no-password --format=custom
 """
 
 
-async def export_database(
-    context: Context, name: str, dump_format: DumpFormat | None = None
-) -> AsyncGenerator[bytes, None]:
+async def export_database(context: Context, name: str, dump_format: DumpFormat | None) -> AsyncGenerator[bytes, None]:
     """Yield a dump. It is complete only if the generator finishes without raising a SwarmError."""
     database = await lifecycle.get_database(context, name)
     if dump_format is not None and database.engine is not Engine.POSTGRES:
@@ -73,9 +71,7 @@ async def export_database(
             yield chunk
 
 
-async def dump_service(
-    context: Context, ref: str, *, user: str = "", database: str = ""
-) -> AsyncGenerator[bytes, None]:
+async def dump_service(context: Context, ref: str, *, user: str, database: str) -> AsyncGenerator[bytes, None]:
     """Yield a dump of a PostgreSQL service, from the pg_dump in its own task. Raises a SwarmError if it is incomplete."""
     service = await context.client.services.get(ref)
     tasks = await context.client.services.tasks(service.id)

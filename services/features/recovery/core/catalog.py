@@ -105,7 +105,7 @@ def _compute_signature(content: bytes, master_key: str) -> bytes:
     return hmac.digest(master_key.encode(), b"swarmbus signed record\0" + content, "sha256")
 
 
-def select_cluster(clusters: Sequence[SavedCluster], *, at: float | None = None, cluster_id: str = "") -> SavedCluster:
+def select_cluster(clusters: Sequence[SavedCluster], *, at: float | None, cluster_id: str = "") -> SavedCluster:
     """Return the cluster with an ID or ID prefix, or else the one that served last, or at ``at``.
 
     Raises NotFound, or FailedPrecondition if the user must choose.

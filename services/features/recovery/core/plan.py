@@ -140,7 +140,7 @@ def plan_recovery(
     claimed: Collection[str],
     is_rehearsal: bool,
     now: float,
-    copied: Collection[VolumeKey] = (),
+    copied: Collection[VolumeKey],
 ) -> RecoveryPlan:
     """Plan a recovery. Plan again after the data is restored, because services follow their volumes.
 

@@ -78,7 +78,7 @@ def assign_nodes(
     nodes: Sequence[Node],
     usage: Sequence[NodeUsage],
     *,
-    image_bytes: int = 0,
+    image_bytes: int,
 ) -> list[NodeId]:
     """Return a node for each item. The volumes that a task mounts stay together.
 

@@ -87,7 +87,7 @@ class _ServiceCheck:
                         f"{service.name} at {url}: {result.problem or result}", hint, is_certain=result.is_error
                     )
 
-    def _report(self, text: str, remedy: str = "", *, is_certain: bool = True) -> None:
+    def _report(self, text: str, remedy: str, *, is_certain: bool = True) -> None:
         name = self._service.name
         text += "; it already failed in the lost cluster" if self._was_broken else ""
         remedy = remedy or f"run {swarmctl('why', name)} and {swarmctl('logs', name)}"

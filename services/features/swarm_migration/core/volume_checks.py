@@ -38,7 +38,7 @@ def check_volumes(
     spec: ServiceSpec,
     tasks: Collection[DockerTask],
     hosts: dict[str, str],
-    stopped_slots: list[PlacedSlot] | None = None,
+    stopped_slots: list[PlacedSlot] | None,
 ) -> Iterator[VolumeCheck]:
     """Check a service's local volumes. ``tasks`` are its tasks in Docker Swarm, and ``hosts`` maps node IDs to names."""
     slots = list_placed_slots(tasks) if stopped_slots is None else stopped_slots

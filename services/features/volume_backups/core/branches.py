@@ -194,11 +194,11 @@ def plan_backup(
     token: str,
     now: float,
     *,
-    destination: str = "",
-    is_empty: bool = False,
-    was_empty: bool = False,
-    may_adopt: bool = True,
-    supersedes_all: bool = False,
+    destination: str,
+    is_empty: bool,
+    was_empty: bool,
+    may_adopt: bool,
+    supersedes_all: bool,
 ) -> tuple[Lineage, tuple[Bookmark, ...]]:
     """Return the lineage of a new snapshot, and the bookmarks to store with the volume before the upload.
 
@@ -242,7 +242,7 @@ def plan_backup(
     return replace(lineage, supersedes="+".join(closed)), (new, *retained)[:_BOOKMARKS_MAX]
 
 
-def bookmark_restore(branches: Sequence[Branch], restored: Snapshot, destination: str = "") -> Bookmark:
+def bookmark_restore(branches: Sequence[Branch], restored: Snapshot, destination: str) -> Bookmark:
     """Return the bookmark of a restored volume, whose next backup closes the branches that are open now."""
     token = restored.lineage.token
     branch = next(each for each in branches if any(x.lineage.token == token for x in each.snapshots))

@@ -128,7 +128,7 @@ def build_cluster_job(
     copy: VolumeCopy,
     repository: str,
     *,
-    cron: str = EVERY_FIVE_MINUTES,
+    cron: str,
     env: Mapping[str, str] = {},
 ) -> ServiceSpec:
     """Return a cluster job. ``list_wanted_jobs`` gives it a unique name, and applies an admin's settings."""

@@ -115,7 +115,7 @@ def parse_secret_options(reading: ErrorCollector, texts: Iterable[str]) -> dict[
 
 
 async def run_backup(
-    context: Context, volume: str, options: BackupOptions, *, detach: bool, keep_current: bool = False
+    context: Context, volume: str, options: BackupOptions, *, detach: bool, keep_current: bool
 ) -> BackupResult:
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
     key = await get_pinned_volume_key(context, volume)

@@ -114,7 +114,7 @@ async def select_item(
     pinned: LocalVolume | None,
     selection: SnapshotSelector,
     *,
-    deployed_at: float = 0.0,
+    deployed_at: float,
 ) -> DataItem:
     """Return a volume with its newest snapshot. Of several branches, that is the one that the cluster was serving."""
     item, ref = DataItem(kind=VOLUME_KIND, name=key.name, volumes=(key,)), get_volume_reference_names(key)[1]

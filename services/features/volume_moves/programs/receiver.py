@@ -68,7 +68,7 @@ SPACE_FACTOR: Final = 1.1
 
 
 class VolumeReceiver:
-    def __init__(self, destination: Path, secret: str, *, replaces: bool = False) -> None:
+    def __init__(self, destination: Path, secret: str, *, replaces: bool) -> None:
         """``destination`` is the volume's final path. If ``replaces`` is true, the volume may replace an existing copy."""
         self._destination = destination
         self._replaces = replaces

@@ -192,7 +192,7 @@ class StackScope(StackOwnership):
             case _:
                 return value
 
-    def mask_names_in_error(self, error: SwarmError, requested_name: str = "") -> SwarmError:
+    def mask_names_in_error(self, error: SwarmError, requested_name: str) -> SwarmError:
         """Return an error that reveals only the existence of hidden objects, and not their names."""
         problems, dependents = self.mask_hidden_names(
             (error.details.problems, error.details.dependents), requested_name

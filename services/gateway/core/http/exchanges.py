@@ -318,7 +318,7 @@ class HttpProxyStateMachine:
         self.task, self.target = task, target
         self._send_request()
 
-    def on_task_unavailable(self, retry_after_s: int = 0) -> None:
+    def on_task_unavailable(self, retry_after_s: int) -> None:
         response = self._build_error_page(503)
         response.retry_after_s = retry_after_s
         self.reject(response)

@@ -279,8 +279,8 @@ class ForwardingHeaders:
         scheme: str,
         local_address: str,
         port: int,
-        is_proxy: Callable[[str], bool] | None = None,
-        is_balancer: bool = False,
+        is_proxy: Callable[[str], bool] | None,
+        is_balancer: bool,
     ) -> None:
         """``is_proxy`` is given if the client is a trusted proxy, and returns whether another address is one too.
 

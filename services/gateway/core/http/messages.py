@@ -360,7 +360,7 @@ def serialize_response_headers(
     )  # fmt: skip
 
 
-def local_response_bytes(status: int, lines: bytes, body: bytes, *, with_body: bool, closes: bool = True) -> bytes:
+def local_response_bytes(status: int, lines: bytes, body: bytes, *, with_body: bool, closes: bool) -> bytes:
     """Serialize a response from the gateway itself. A HEAD request gets no body."""
     known = {b"content-length": b"%d" % len(body)}
     response = Response(status, _REASONS.get(status, b""), known, lines, len(body), is_last=True)

@@ -48,7 +48,7 @@ class HeaderFilter:
     def remove_lines(self, lines: bytes) -> bytes:
         return lines if self._is_empty else self._line.sub(b"", lines)
 
-    def remove_from_request(self, request: Request, added_lines: bytes = b"") -> Request:
+    def remove_from_request(self, request: Request, added_lines: bytes) -> Request:
         """Return the request without these headers, including those from a trusted proxy, and with ``added_lines``."""
         known = request.known
         if any(map(self._name.fullmatch, known)):

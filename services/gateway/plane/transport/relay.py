@@ -147,7 +147,7 @@ class RelayEndpoint:
     peer: RelayEndpoint
 
     def __init__(
-        self, sock: RelaySocket, shared: SharedWorkerResources, owner: RelayCallbacks, *, is_raw: bool = True
+        self, sock: RelaySocket, shared: SharedWorkerResources, owner: RelayCallbacks, *, is_raw: bool
     ) -> None:
         """``is_raw`` means that neither end uses TLS, so data can be transferred directly between the descriptors."""
         self._sock = sock

@@ -57,7 +57,7 @@ def find_secret_env_templates(task: TaskSpec) -> Mapping[str, str]:
     return {name: text for name, text in variables if name in templated}
 
 
-def find_referenced_secrets(text: str, budget: template_parser.Budget | None = None) -> Iterator[tuple[str, str]]:
+def find_referenced_secrets(text: str, budget: template_parser.Budget | None) -> Iterator[tuple[str, str]]:
     """Yield the type and file name of each secret and config that a template uses.
 
     The name is empty if it depends on the task.

@@ -40,7 +40,7 @@ def _match_domains(keys: Iterable[str]) -> list[re.Match[str]]:
 
 
 def build_domain_changes(
-    entries: Mapping[str, str], *, add: Collection[str] = (), remove: Collection[str] = ()
+    entries: Mapping[str, str], *, add: Collection[str] = (), remove: Collection[str]
 ) -> dict[str, str | None]:
     """Return the changes to a record's entries. Adding an existing domain sets its entry again, which approves it."""
     stored = _match_domains(entries)

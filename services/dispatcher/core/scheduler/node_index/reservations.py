@@ -66,9 +66,7 @@ class ResourceReservations:
         Tasks that have no generic resources or volumes of their own share these objects.
         """
 
-    def reserve_for_task(
-        self, task: TaskId, group: SchedulingGroup, placement: Placement, *, counted: bool = True
-    ) -> None:
+    def reserve_for_task(self, task: TaskId, group: SchedulingGroup, placement: Placement, *, counted: bool) -> None:
         """Reserve a task's resources. A stopping task keeps them until it exits, but isn't counted as active."""
         entry = self.entries.get(task)
         if entry is not None and entry.group is group and self._matches_placement(entry, placement):

@@ -37,7 +37,7 @@ def parse_constraint(text: str) -> list[SpecifierSet]:
     ]
 
 
-def read_poetry_project(directory: Path, target: Target, extras: Sequence[Extra] = ()) -> RequirementList:
+def read_poetry_project(directory: Path, target: Target, extras: Sequence[Extra]) -> RequirementList:
     """Return the requirements of a Poetry project that has no lock file."""
     found = RequirementList()
     for source in read_pyproject_table(directory, "tool", "poetry").get("source", ()):
@@ -56,7 +56,7 @@ def read_poetry_project(directory: Path, target: Target, extras: Sequence[Extra]
 
 
 def read_poetry_lock(
-    lock: Mapping[str, Any], directory: Path, target: Target, extras: Sequence[Extra] = ()
+    lock: Mapping[str, Any], directory: Path, target: Target, extras: Sequence[Extra]
 ) -> list[RequirementList]:
     """Return the locked main dependencies and extras for a target, with one list for each index.
 

@@ -40,7 +40,7 @@ _CHANGES_DIRECTORY: Final = re.compile(
 )
 
 
-def find_dependency_file(directory: Path, *, is_site: bool = False, commands: Sequence[str] = ()) -> Path | None:
+def find_dependency_file(directory: Path, *, is_site: bool, commands: Sequence[str]) -> Path | None:
     """Return the file that lists an application's dependencies, which can be the lock file of its uv workspace.
 
     Unusual names and subdirectories count only if one of the ``commands`` runs Python, because applications in other

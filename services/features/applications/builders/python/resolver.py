@@ -79,7 +79,7 @@ class _IncompleteResolution(Exception):
 class Resolver:
     """Resolves the dependencies in one file. Its methods raise InvalidArgument or UvFailed."""
 
-    def __init__(self, workspace: Workspace, file: Path | None, extras: Sequence[Extra] = ()) -> None:
+    def __init__(self, workspace: Workspace, file: Path | None, extras: Sequence[Extra]) -> None:
         self._workspace = workspace
         self.file = file
         self.extras = extras

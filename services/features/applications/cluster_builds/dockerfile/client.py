@@ -68,7 +68,7 @@ async def build_dockerfile(
     return await run_where_possible(build.options, build_locally, on_cluster, report)
 
 
-def create_job(options: DockerfileOptions, *, no_cache: bool = False) -> DockerfileJob:
+def create_job(options: DockerfileOptions, *, no_cache: bool) -> DockerfileJob:
     """Read a Dockerfile. Raises InvalidArgument."""
     text = read_user_file(options.path, "build.dockerfile")
     for flags in _RUN_FLAGS.finditer(text):

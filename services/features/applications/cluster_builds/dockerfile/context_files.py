@@ -52,7 +52,7 @@ def find_ignore_file(context: Path, dockerfile: Path) -> Path:
     return own if own.is_file() else context / ".dockerignore"
 
 
-def scan_context(context: Path, dockerfile: Path, secret_files: Iterable[Path] = ()) -> ContextFiles:
+def scan_context(context: Path, dockerfile: Path, secret_files: Iterable[Path]) -> ContextFiles:
     """Classify the paths that aren't ignored. No link is followed. Raises InvalidArgument."""
     ignore_file = find_ignore_file(context, dockerfile)
     rules = list(_read_rules(ignore_file)) if ignore_file.is_file() else []

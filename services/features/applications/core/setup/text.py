@@ -10,7 +10,7 @@ from swarmbus.features.applications.core.setup.model import DeployCommands, Setu
 _TEXT_LENGTH_MAX: Final = 200
 
 
-def format_items(items: Iterable[SetupItem], *, with_remedies: bool = True) -> Iterator[str]:
+def format_items(items: Iterable[SetupItem], *, with_remedies: bool) -> Iterator[str]:
     for item in items:
         yield f"  - {_shorten(item.subject)} ({_shorten(item.reason)})"
         if with_remedies:

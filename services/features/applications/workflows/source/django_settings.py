@@ -50,7 +50,7 @@ async def fetch_django_needs(
     state: AppState,
     options: DeployOptions,
     *,
-    is_dry_run: bool = False,
+    is_dry_run: bool,
 ) -> AppNeeds:
     """Return the needs that the site's settings show, or ``declared`` if they can't be loaded. Raises as a build does."""
     site = find_site(file.services)

@@ -52,7 +52,7 @@ def plan_hold(plan: ReleasePlan, status: ReleaseStatus, step: ReleaseStep, curre
 
 
 def update_holds(
-    holds: Iterable[TrafficHold], services: Iterable[ServiceRelease], undone: Container[str] | None = None
+    holds: Iterable[TrafficHold], services: Iterable[ServiceRelease], undone: Container[str] | None
 ) -> Iterator[TrafficHold]:
     """Yield the holds that match the states of the services. ``undone`` is set once the release has failed."""
     by_service = {each.service_id: each for each in holds}

@@ -66,9 +66,9 @@ class ReleaseMachine:
         status: ReleaseStatus,
         precedent: Precedent,
         *,
-        verifies: bool = True,
+        verifies: bool,
         has_settings: Callable[[ServiceSpec, ReleasePlan], bool] = lambda *_: False,
-        hosts: HostRules | None = None,
+        hosts: HostRules | None,
     ) -> None:
         self._plan = plan
         self._status = self._saved = status

@@ -29,8 +29,8 @@ def format_deploy_result(
     addresses: Sequence[PublishedAddress],
     *,
     is_ready: bool,
-    as_lines: bool = False,
-    ailing: Sequence[str] = (),
+    as_lines: bool,
+    ailing: Sequence[str],
 ) -> str:
     """Return the text that states which version runs, and where it can be reached: one line, or one for each address.
 

@@ -111,7 +111,7 @@ def _without_attachments(stored: AppVariables) -> AppVariables:
     return apply_changes(stored, VariableChanges(values=dict.fromkeys(entries)))
 
 
-async def retain_variables(context: Context, app: str, services: Sequence[Service], *, has_files: bool = False) -> None:
+async def retain_variables(context: Context, app: str, services: Sequence[Service], *, has_files: bool) -> None:
     """Record the data of the removed services, and report the variables. Detach the databases, to allow ``db rm``."""
     note, is_admin = context.output.print_to_stderr, await context.get_role() is UserRole.ADMIN
     try:

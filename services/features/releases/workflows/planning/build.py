@@ -192,7 +192,7 @@ async def package_apps(
     existing: Collection[ServiceSpec],
     variables: AppVariables,
     options: DeployOptions,
-    scope: HintScope | None = None,
+    scope: HintScope | None,
     *,
     logs: BuildLogs,
 ) -> AsyncIterator[Programs]:

@@ -129,7 +129,7 @@ class DeploymentPlanner:
         nodes: tuple[Node, ...],
         snapshot: ClusterSnapshot,
         expiry: StackEnd | None,
-        providers: tuple[ProviderPlan, ...] = (),
+        providers: tuple[ProviderPlan, ...],
     ) -> None:
         self._context = context
         self._options = options

@@ -63,7 +63,7 @@ from swarmbus.spec.stack.file import StackFile
 
 
 async def roll_back_stack(
-    deployment: Deployment, stack: str, to: str = "", *, is_app: bool = False, is_dry_run: bool = False
+    deployment: Deployment, stack: str, to: str, *, is_app: bool = False, is_dry_run: bool = False
 ) -> DeploymentPlan:
     """Restore the previous release, or the one with the number or version ``to``, and return the changes.
 

@@ -99,7 +99,7 @@ async def deploy_sources(deployment: Deployment, sources: Sequence[tuple[str, st
 
 class TargetSearch:
     def __init__(
-        self, context: Context, history: Sequence[Release], existing: Sequence[Service], retained: Container[str] = ()
+        self, context: Context, history: Sequence[Release], existing: Sequence[Service], retained: Container[str]
     ) -> None:
         """``retained`` names the services that a rollback ignores, although a release may have deployed them."""
         self._context = context

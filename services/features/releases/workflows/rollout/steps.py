@@ -25,7 +25,7 @@ from swarmbus.operations.context import Context
 
 
 async def apply_service_step(
-    context: Context, step: ReleaseStep, current: Service | None, *, drops_protections: bool = False
+    context: Context, step: ReleaseStep, current: Service | None, *, drops_protections: bool
 ) -> Service | None:
     """Apply a step to the service that has its name. Raises Conflict if the service changed after planning."""
     services = context.client.services

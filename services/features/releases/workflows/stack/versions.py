@@ -71,7 +71,7 @@ def _parse_platforms(platforms: str) -> tuple[Platform, ...]:
     return tuple(Platform(os=system, architecture=architecture) for system, _, architecture in pairs)
 
 
-def find_rollback_image(spec: ServiceSpec, tag: str = "") -> str:
+def find_rollback_image(spec: ServiceSpec, tag: str) -> str:
     """Return the image of the previous version, or of the version with this tag. Raises NotFound."""
     name, now = spec.annotations.name, spec.task.container.image
     known = _version_history(spec)
