@@ -261,7 +261,7 @@ class OciController(ProcessController):
                 ports,
                 root=self._rootfs,
                 cgroup=self.runtime.get_cgroup_path(self._id),
-                volumes=self._ensure_volume_directories(bundle),
+                volumes=self._ensure_volume_directories(bundle, isolation=None),
                 started_fifo=self._directory / STARTED,
                 files={get_container_path(file.payload): top / file.name for file in files},
             )
