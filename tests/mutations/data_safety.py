@@ -299,6 +299,13 @@ DATA_SAFETY = (
         ")",
         "unit/cli/test_preview_environments.py::test_preview_volumes_still_expire_after_redeployment",
     ),
+    _bug(
+        "volume_moves/programs/scanning.py",
+        "a move takes data for zeros if its chunk starts with zeros",
+        "ZEROS[: length - offset], offset)",
+        "ZEROS[: length - offset])",
+        "unit/volume_moves/test_volume_transfer.py::test_move_copies_data_between_blocks_of_zeros",
+    ),
     *(
         Planted(
             description=f"cleanup removes a Docker image {condition}",

@@ -393,6 +393,13 @@ GUARDS = (
         "return True",
         "shell/networks/test_site_detection.py::test_certificate_counts_as_unreachable_only_if_it_names_another_node",
     ),
+    _guard(
+        "dispatcher/core/control/cluster.py",
+        "a rotation of both join tokens keeps the manager's",
+        "    if request.rotate_manager_token:\n        tokens =",
+        "    elif request.rotate_manager_token:\n        tokens =",
+        "unit/dispatcher/test_control.py::test_exactly_the_named_join_tokens_are_rotated",
+    ),
     # -- host paths in a sandbox
     _guard(
         "agent/drivers/isolation/argument_paths.py",

@@ -562,12 +562,11 @@ def test_cluster_keys_are_redacted() -> None:
     assert visible.root_ca.join_tokens == cluster.root_ca.join_tokens
 
 
-def test_rotating_one_join_token_leaves_other_unchanged() -> None:
+@pytest.mark.parametrize(("worker", "manager"), [(True, False), (False, True), (True, True)])
+def test_exactly_the_named_join_tokens_are_rotated(worker: bool, manager: bool) -> None:
     swarm = with_cluster(root_ca=RootCa(digest="d" * 50))
-    rotated = change(swarm, rotate_worker_token=True).root_ca.join_tokens
-    assert rotated.worker.startswith("SWMTKN-1-")
-    assert rotated.manager == ""
-    assert change(swarm, rotate_manager_token=True).root_ca.join_tokens.manager.startswith("SWMTKN-1-")
+    tokens = change(swarm, rotate_worker_token=worker, rotate_manager_token=manager).root_ca.join_tokens
+    assert (tokens.worker.startswith("SWMTKN-1-"), tokens.manager.startswith("SWMTKN-1-")) == (worker, manager)
 
 
 def test_autolock_creates_rotates_and_removes_unlock_key() -> None:

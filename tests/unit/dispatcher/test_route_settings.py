@@ -339,7 +339,7 @@ def test_data_plane_learns_whether_node_of_backend_is_down(state: NodeState) -> 
     harness.builder.refresh(harness.state)
     route = to_data_plane_route(harness.route(), "n2", 1)
     (endpoint,) = (each for each in route.endpoints if each.node_id == "n2")
-    assert _build_backend_target(endpoint, route.settings).is_node_down is (state is NodeState.DOWN)
+    assert _build_backend_target(endpoint, route.settings, "").is_node_down is (state is NodeState.DOWN)
 
 
 def set_capabilities(harness: Harness, name: str, role: Role, *capabilities: NodeCapability) -> list[str]:

@@ -482,6 +482,12 @@ def test_move_frees_disk_space_when_file_region_becomes_sparse(
     assert (destination / "image").stat().st_blocks * 512 < BLOCK_BYTES
 
 
+def test_move_copies_data_between_blocks_of_zeros(source: Path, destination: Path) -> None:
+    (source / "table").write_bytes((bytes(BLOCK_BYTES) + os.urandom(BLOCK_BYTES)) * 2 + bytes(1))
+    move(source, destination)
+    assert snapshot_tree(destination) == snapshot_tree(source)
+
+
 def test_move_keeps_space_of_preallocated_file(source: Path, destination: Path) -> None:
     (source / "wal").write_bytes(bytes(2 << 20))
     move(source, destination)
