@@ -20,6 +20,7 @@ from xdist.scheduler import LoadFileScheduling
 from tests import crashes, outcomes, scheduling, time_limits
 from tests.costs import CostRecorder, read_costs
 from tests.support.hosts.private_network import private_network
+from tests.support.nodes.forked_nodes import run_server
 from tests.support.paths import PACKAGE_CACHE
 from tests.support.seeds import SEED, save_seed
 from tests.tiers import CHANGED, EXPLORE, PATHS, RUNS, directory_of, is_selected, needs_system, tier_of
@@ -133,6 +134,13 @@ def _isolate_file(request: pytest.FixtureRequest) -> Iterator[None]:
     with private_network() if directory_of(request.path) in ISOLATED_DIRECTORIES else nullcontext():
         yield
         gc.collect()
+
+
+@pytest.fixture(scope="module")
+def forked_nodes() -> Iterator[None]:
+    """Start this file's nodes without importing their code each time."""
+    with run_server():
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

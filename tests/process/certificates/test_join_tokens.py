@@ -10,7 +10,7 @@ from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(120)]
 
 
 def join_rejected(swarm: Swarm, name: str, token: str) -> str:

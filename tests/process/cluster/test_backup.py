@@ -15,7 +15,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(120)]
 SERVER = (
     "import http.server, os, sys\n"
     "class H(http.server.BaseHTTPRequestHandler):\n"

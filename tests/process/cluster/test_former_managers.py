@@ -10,7 +10,7 @@ import pytest
 from tests.support.nodes.swarm import Swarm, run_supervisor, run_swarmctl
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes")]
 
 
 def test_lost_managers_stay_out_and_keep_their_stores(swarm: Swarm) -> None:

@@ -17,7 +17,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode, processes_of, run_superv
 from tests.support.third_party.docker_engine import IMAGE, docker_engine, missing
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes")]
 
 
 def leave(node: SwarmNode, *extra_args: str, code: int = 0) -> str:

@@ -22,7 +22,7 @@ from tests.support.nodes.swarm import SUPERVISOR, Swarm, SwarmNode, clean_enviro
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(150)]
 WRONG_KEY = format_unlock_key(bytes(range(32)))
 
 

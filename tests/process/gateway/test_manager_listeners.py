@@ -29,7 +29,7 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(120)]
 DISCONNECT_TIMEOUT_S = 2.0
 
 

@@ -16,7 +16,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.nodes.swarm import Swarm, SwarmNode, list_ready_hostnames
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(150)]
 TASK = ("service", "create", "--name", "sleeper", "--driver", "process", "--", "sleep", "100000")
 
 

@@ -48,6 +48,7 @@ from swarmbus.kit.runtime.host.system_commands import can_run_nft, find_command_
 from swarmbus.overlay.shell.cleanup import remove_node_networking
 from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
+from tests.support.nodes.forked_nodes import ForkedSupervisor, fork_supervisor
 from tests.support.nodes.forked_swarmctl import SWARMCTL, run_forked
 from tests.support.nodes.timers import REAL_TIMERS, Timers, write_timers
 from tests.support.paths import PACKAGE_CACHE, ROOT
@@ -112,7 +113,7 @@ class SwarmNode:
         """The timers that the node shortens from its next start."""
         self.environment = dict(environment)
         self._options = options
-        self._process: subprocess.Popen[str] | None = None
+        self._process: subprocess.Popen[str] | ForkedSupervisor | None = None
         self._pump: threading.Thread | None = None
         self._log_changed = threading.Condition()
 
@@ -126,27 +127,31 @@ class SwarmNode:
         paths = [self.source]
         if self.timers:
             paths.append(write_timers(self.state_dir.with_name(f"{self.name}.timers"), self.timers))
-        self._process = subprocess.Popen(
-            [
-                *self.wrapper,
-                self.python, *SUPERVISOR[1:],
-                "up",
-                "--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api,
-                "--hostname", self.name, "--log-level", "debug",
-                *self._options,
-                *more,
-            ],
+        command = [
+            *self.wrapper,
+            self.python, *SUPERVISOR[1:],
+            "up",
+            "--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api,
+            "--hostname", self.name, "--log-level", "debug",
+            *self._options,
+            *more,
+        ]  # fmt: skip  # related arguments share a line
+        environment = {
+            **clean_environment(),
+            "PYTHONPATH": os.pathsep.join(map(str, paths)),
             # Each start has exactly the options that the test passes. Earlier releases ignore the variable.
-            env={
-                **clean_environment(), "PYTHONPATH": os.pathsep.join(map(str, paths)),
-                "SWARMBUS_RESET_OPTIONS": "true", **self.environment,
-            },
+            "SWARMBUS_RESET_OPTIONS": "true",
+            **self.environment,
+        }
+        self._process = fork_supervisor(command, environment) or subprocess.Popen(
+            command,
+            env=environment,
             cwd=ROOT,
             stdin=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,
             errors="replace",
-        )  # fmt: skip  # related arguments share a line
+        )
         self._pump = threading.Thread(target=self._listen, name=f"log of {self.name}", daemon=True)
         self._pump.start()
         if wait:
