@@ -631,7 +631,7 @@ def test_permission_tests_discover_http_routes_of_web_server() -> None:
     assert ("GET", "/ui/me") in ROUTES
 
 
-@pytest.mark.parametrize("role", [UserRole.OPERATOR, UserRole.VIEWER])
+@pytest.mark.parametrize("role", [UserRole.OPERATOR, pytest.param(UserRole.VIEWER, marks=pytest.mark.slow)])
 def test_no_http_route_reveals_or_changes_other_stacks(cluster: StackCluster, role: UserRole) -> None:
     before = state_of(cluster)
     leaks, statuses = {}, {}
