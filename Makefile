@@ -66,7 +66,7 @@ check: lint
 	@$(BIN)/python -m tests.run check $(ARGS)
 
 test-ci: $(READY)
-	@$(BIN)/python -m tests.run ci $(ARGS)
+	@TEST_FEW_EXAMPLES=1 $(BIN)/python -m tests.run ci $(ARGS)
 
 bench: $(READY) ## run the benchmarks, with comparable software if it can be installed
 	@$(BIN)/python -m tests.bench

@@ -8,13 +8,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.fuzz.targets import MESSAGES, PHASES, TARGETS, Target
+from tests.support.seeds import limit_examples
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
 
 
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 def test_parser_returns_or_raises_declared_error(target: Target) -> None:
-    few = 3 if target.name.startswith("message") else 60
+    few = 3 if target.name.startswith("message") else limit_examples(60, ci=25)
 
     @settings(max_examples=EXAMPLES or few, suppress_health_check=list(HealthCheck), database=None, phases=PHASES)
     @given(target.examples)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 import pytest
-from hypothesis import given, note
+from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.agent.core.status_reports import StatusReportQueue
@@ -36,6 +36,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import create
+from tests.support.seeds import limit_examples
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -242,6 +243,7 @@ class Scenario:
         assert len(self.swarm.running()) == self.swarm.service().spec.mode.replicas  # type: ignore[union-attr]
 
 
+@settings(max_examples=limit_examples(100, ci=30))
 @given(seed=st.integers(0, 2**32))
 def test_assignments_and_statuses_converge_despite_message_loss(seed: int) -> None:
     note(f"seed {seed}")

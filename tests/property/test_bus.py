@@ -24,6 +24,7 @@ from swarmbus.kit.wire.codec import decode, decode_frame, encode, encode_frame
 from tests.support.components.buses import COUNT, ECHO, NOTIFY, SLOW, Handlers, Word
 from tests.support.fakes.pki import Authority
 from tests.support.running import run_async
+from tests.support.seeds import limit_examples
 
 KINDS = st.sampled_from([1, 2, 3, 4, 5, 6, 7, 15, 16, 17, 18, 19, 20, 21, 22, 23, 99])
 NAMES = st.sampled_from([ECHO.name, SLOW.name, COUNT.name, NOTIFY.name, "nobody", ""])
@@ -90,7 +91,7 @@ def test_decode_message_accepts_or_rejects_arbitrary_bytes(data: bytes) -> None:
         assert isinstance(value, kind)
 
 
-@settings(max_examples=300)
+@settings(max_examples=limit_examples(300, ci=100))
 @given(STREAMS, st.booleans())
 def test_listener_survives_arbitrary_frames_and_responds_at_most_once(stream: list[bytes], pausing: bool) -> None:
     note(f"frames: {stream}")
@@ -141,7 +142,7 @@ def msgpack_kind(data: bytes) -> int:
     return frame.kind if isinstance(frame, frames.Unknown) else int(msgpack.unpackb(data)[0])
 
 
-@settings(max_examples=200)
+@settings(max_examples=limit_examples(200, ci=70))
 @given(STREAMS)
 def test_dialer_survives_arbitrary_frames_and_completes_all_calls(stream: list[bytes]) -> None:
     async def check() -> None:
@@ -204,7 +205,7 @@ DER = base64.b64decode(b"".join(LEAF.certificate.splitlines()[1:-1]))
 SIGNED = DER.index(tbs := x509.load_der_x509_certificate(DER).tbs_certificate_bytes) + len(tbs)
 
 
-@settings(max_examples=500)
+@settings(max_examples=limit_examples(500, ci=150))
 @given(st.lists(st.tuples(st.integers(0, len(DER) - 1), st.integers(0, 255)), min_size=1, max_size=4))
 def test_certificate_is_rejected_when_any_signed_byte_changes(changes: list[tuple[int, int]]) -> None:
     """One byte of the signature's encoding can change without effect if the signature's last bits are 0."""

@@ -16,7 +16,7 @@ from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.states import PlacementStrategy
 from tests.support.oracles import fleet_volumes, random_fleets
 from tests.support.oracles.random_fleets import PlacedTask, ReferenceModel
-from tests.support.seeds import SEED
+from tests.support.seeds import SEED, limit_examples
 
 NOW = 1000.0
 SIZES = (1, 2, 3, 5, 8, 13, 30)
@@ -221,7 +221,7 @@ def run_history(seed: int) -> Run:
 
 
 def test_scheduler_placements_match_reference_implementation() -> None:
-    run_histories(SEED, 3000)
+    run_histories(SEED, limit_examples(3000, ci=1000))
 
 
 @pytest.mark.slow

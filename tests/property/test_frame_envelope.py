@@ -16,6 +16,7 @@ from swarmbus.kit.errors import Code, Details, InvalidArgument, Problem
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import BYTES_MAX, decode_frame, encode_frame
 from tests.fuzz.values import ANYTHING, DAMAGES, SPOILS, damaged, spoiled, whole
+from tests.support.seeds import limit_examples
 
 KINDS = get_args(frames.Frame)
 REFERENCE = msgspec.msgpack.Decoder(frames.Frame)
@@ -79,7 +80,7 @@ def test_pong_of_earlier_version_requests_no_pause() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-@settings(max_examples=60)
+@settings(max_examples=limit_examples(60, ci=20))
 @given(data=st.data())
 def test_frame_encoding_and_decoding_match_msgspec(kind: type[frames.Frame], data: st.DataObject) -> None:
     frame = data.draw(FRAMES[kind])
@@ -87,7 +88,7 @@ def test_frame_encoding_and_decoding_match_msgspec(kind: type[frames.Frame], dat
     assert_decoded_like_reference(encode_frame(frame))
 
 
-@settings(max_examples=300)
+@settings(max_examples=limit_examples(300, ci=100))
 @given(
     frame=st.sampled_from([*RECORDED.values(), frames.Reply(7, bytes(40_000))]),
     extra=st.lists(ANYTHING, max_size=3),

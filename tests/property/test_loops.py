@@ -49,6 +49,7 @@ from tests.sim.checkers.jobs import Jobs
 from tests.sim.checkers.observed import Observed
 from tests.support.oracles.core_invariants import check_idle_slots, check_pending_view
 from tests.support.oracles.update_progress import check_update_progress
+from tests.support.seeds import limit_examples
 from tests.support.simulated.checked_transactions import watch
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
@@ -301,7 +302,12 @@ def run_scenario(steps: list[tuple[str, int, int]], between: Callable[[MemorySwa
     return scenario
 
 
-FEW = settings(max_examples=120, deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
+FEW = settings(
+    max_examples=limit_examples(120, ci=40),
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
+)
 
 
 @FEW

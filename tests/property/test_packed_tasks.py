@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
@@ -25,6 +25,7 @@ from swarmbus.kit.state.transaction import (
     create,
 )
 from swarmbus.kit.state.transaction import StoredObjectChange as Told
+from tests.support.seeds import limit_examples
 
 _replace = msgspec.structs.replace
 SERVICES = tuple(ServiceId(f"s{number}") for number in range(3))
@@ -152,6 +153,7 @@ def run(state: StoreState, number: int, ops: tuple[Op, ...]) -> tuple[TxResult, 
     return state.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(transaction), type=Transaction))
 
 
+@settings(max_examples=limit_examples(100, ci=30))
 @given(scripts)
 def test_batched_task_writes_have_same_effect_as_individual_writes(
     script: list[tuple[list[Change], TaskStatus | None]],
@@ -169,6 +171,7 @@ def test_batched_task_writes_have_same_effect_as_individual_writes(
         assert snapshot(one) == snapshot(other) == snapshot(replica)
 
 
+@settings(max_examples=limit_examples(100, ci=30))
 @given(scripts.filter(bool))
 def test_rejected_transaction_with_batched_task_writes_has_no_effect(
     script: list[tuple[list[Change], TaskStatus | None]],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import msgspec
-from hypothesis import given, note
+from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
@@ -14,6 +14,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op
+from tests.support.seeds import limit_examples
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -70,6 +71,7 @@ class Scenario:
         assert max(counts) - min(counts) <= 1 or not self.nodes_are_trusted
 
 
+@settings(max_examples=limit_examples(100, ci=30))
 @given(seed=st.integers(0, 2**32))
 def test_every_replica_stays_running_during_rebalancing(seed: int) -> None:
     note(f"seed {seed}")

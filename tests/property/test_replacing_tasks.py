@@ -27,6 +27,7 @@ from swarmbus.kit.state.transaction import Op, TxResult
 from tests.sim.checkers.slots import Slots
 from tests.sim.checkers.updates import Updates
 from tests.support.oracles.update_progress import check_update_progress
+from tests.support.seeds import limit_examples
 from tests.support.simulated.checked_transactions import watch
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
@@ -186,7 +187,7 @@ def may_be_running(task: Task) -> bool:
     return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
 
 
-@settings(max_examples=60)
+@settings(max_examples=limit_examples(60, ci=20))
 @given(seed=st.integers(0, 2**32))
 @example(seed=993744)  # The old version gets another task while an update's task is staged.
 def test_replacement_task_starts_only_after_old_task_stops_and_restart_delay_passes(seed: int) -> None:
@@ -198,6 +199,7 @@ def test_replacement_task_starts_only_after_old_task_stops_and_restart_delay_pas
     scenario.end()
 
 
+@settings(max_examples=limit_examples(100, ci=30))
 @given(
     replicas=st.integers(1, 8),
     parallelism=st.integers(1, 3),
@@ -217,6 +219,7 @@ def test_failing_update_takes_down_no_more_tasks_than_its_parallelism(
     assert swarm.images(swarm.running()).count("v1") >= replicas - lost
 
 
+@settings(max_examples=limit_examples(100, ci=30))
 @given(
     replicas=st.integers(1, 8),
     parallelism=st.integers(1, 3),

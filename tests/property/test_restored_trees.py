@@ -20,7 +20,7 @@ from swarmbus.kit.model.storage.volume_copies import RESULT
 from tests.shell.volume_backups.test_backup_job import Job, Store
 from tests.support.oracles import file_trees
 from tests.support.oracles.file_trees import change_tree, generate_tree, scratch_directory, seeds, tree_differences
-from tests.support.seeds import SEED
+from tests.support.seeds import SEED, limit_examples
 from tests.support.third_party.restic_versions import VERSIONS, find_restic
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS)
@@ -48,7 +48,7 @@ def backup_job(version: str, monkeypatch: pytest.MonkeyPatch, *, is_root: bool) 
 
 
 @pytest.mark.parametrize("is_root", [True, False], ids=["root", "user"])
-@pytest.mark.parametrize("seed", seeds(SEED, 2))
+@pytest.mark.parametrize("seed", seeds(SEED, limit_examples(2, ci=1)))
 def test_restored_tree_matches_backed_up_tree(
     version: str, seed: int, is_root: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -11,6 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from swarmbus.spec.stack.file import render_merged_stack_file
+from tests.support.seeds import limit_examples
 
 LONG = "echo " + "word " * 40
 CHUNKS = (
@@ -44,7 +45,7 @@ def load_texts(document: str) -> object:
     return yaml.load(document, Loader=yaml.BaseLoader)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=limit_examples(300, ci=100), deadline=None)
 @given(headers, texts, st.booleans(), st.booleans())
 @example(">2", f"if true; then\n  {LONG};\nfi", True, True)
 def test_config_preserves_block_scalar(header: str, text: str, interpolates: bool, is_unicode: bool) -> None:
@@ -53,7 +54,7 @@ def test_config_preserves_block_scalar(header: str, text: str, interpolates: boo
     assert load_texts(printed) == load_texts(document)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=limit_examples(300, ci=100), deadline=None)
 @given(st.sampled_from(["$V", "'$V'", '"$V"', "|-\n  $V", ">-\n  $V"]), any_texts, st.booleans())
 def test_config_preserves_interpolated_value(written: str, value: str, is_unicode: bool) -> None:
     printed = render_merged_stack_file([("a.yaml", f"key: {written}\n")], {"V": value}, is_unicode=is_unicode)

@@ -14,7 +14,7 @@ import random
 from collections.abc import Sequence
 
 import msgspec
-from hypothesis import given, note
+from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.agent.core.volumes import RunSetupOrTeardown, VolumeStateMachine
@@ -39,6 +39,7 @@ from swarmbus.kit.model.storage.volumes import (
 )
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
+from tests.support.seeds import limit_examples
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -279,6 +280,7 @@ class Scenario:
             assert {node for volume, node in self.storage.mounted if volume == name} == nodes
 
 
+@settings(max_examples=limit_examples(100, ci=40))
 @given(seed=st.integers(0, 2**32))
 def test_cluster_volume_invariants_hold_and_every_task_eventually_gets_its_volume(seed: int) -> None:
     note(f"seed {seed}")

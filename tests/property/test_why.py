@@ -26,6 +26,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, TaskState
 from swarmbus.kit.state.transaction import create
+from tests.support.seeds import limit_examples
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.support.simulated.diagnosis import why
 
@@ -115,7 +116,7 @@ def first_rejection(swarm: MemorySwarm, node: Node, name: str, demand: Demand) -
     return ""
 
 
-@settings(max_examples=150, deadline=None, print_blob=True)
+@settings(max_examples=limit_examples(150, ci=50), deadline=None, print_blob=True)
 @given(nodes, demands, demands, st.integers(0, 4), st.integers(1, 6))
 def test_why_command_agrees_with_brute_force_check_on_why_task_is_pending(
     shapes: list[Shape],
@@ -152,7 +153,7 @@ def test_why_command_agrees_with_brute_force_check_on_why_task_is_pending(
     assert by_leader == reply, "the leader's cached index must match a rebuilt index"
 
 
-@settings(max_examples=60, deadline=None, print_blob=True)
+@settings(max_examples=limit_examples(60, ci=20), deadline=None, print_blob=True)
 @given(nodes, demands, st.integers(1, 4))
 def test_why_command_reports_no_problems_exactly_when_all_tasks_run(
     shapes: list[Shape], demand: Demand, replicas: int

@@ -10,6 +10,13 @@ FRESH_SEEDS = range(2, 1 << 29)
 """The seeds of `make explore`. Much higher ones would select a single workload of the simulator."""
 SAVED_SEEDS = Path(__file__).parents[1] / "saved_seeds.txt"
 SIMULATOR_TESTS = "tests/sim/"
+HAS_FEW_EXAMPLES = SEED == 1 and bool(os.environ.get("TEST_FEW_EXAMPLES"))
+"""Set in CI. Any other seed gets all examples, so that a saved seed reaches the one that failed."""
+
+
+def limit_examples(count: int, *, ci: int) -> int:
+    """Return the number of examples for an expensive randomized test: ``count``, or only ``ci`` in CI."""
+    return ci if HAS_FEW_EXAMPLES else count
 
 
 def saved_seeds() -> list[tuple[str, int, str]]:
