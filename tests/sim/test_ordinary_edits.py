@@ -10,21 +10,19 @@ from tests.reference.simulated import simulate
 from tests.support.seeds import SEED
 
 YEARS = 4
+COVERED_STEPS = {step for defect in FIXED for step in defect.year.steps if defect.year.habits == JOB}
+"""The steps that the year of a fixed defect already takes with the same habits."""
 
 
-def test_year_of_ordinary_edits_keeps_rules() -> None:
-    """``python -m tests.reference --seed SEED`` replays a year."""
-    check_year(*simulate(Year.draw(SEED)))
-
-
-@pytest.mark.parametrize("seed", range(SEED + 1, SEED + YEARS))
+@pytest.mark.parametrize("seed", range(SEED, SEED + YEARS))
 @pytest.mark.slow
 @pytest.mark.explore
-def test_further_year_keeps_rules(seed: int) -> None:
+def test_year_of_ordinary_edits_keeps_rules(seed: int) -> None:
+    """``python -m tests.reference --seed SEED`` replays a year."""
     check_year(*simulate(Year.draw(seed)))
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", [step for step in STEPS if step not in COVERED_STEPS])
 def test_each_step_keeps_rules(step: str) -> None:
     check_year(*simulate(Year(steps=[step], habits=JOB)))
 

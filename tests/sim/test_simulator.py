@@ -52,7 +52,12 @@ def test_highest_fresh_seed_still_runs_every_workload() -> None:
         pytest.param(SCALING_SEEDS_START + 10, (), id="scaling"),
         pytest.param(VOLUME_SEEDS_START + 12, ("cluster restore",), id="volumes"),
         pytest.param(RELEASE_SEEDS_START + 107, ("release",), id="releases"),
-        pytest.param(RELEASE_SEEDS_START + 262_007_376, ("cluster restore", "harmful release"), id="quiet releases"),
+        pytest.param(
+            RELEASE_SEEDS_START + 262_007_376,
+            ("cluster restore", "harmful release"),
+            id="quiet releases",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_workload_satisfies_all_invariants(seed: int, actions: tuple[str, ...]) -> None:
