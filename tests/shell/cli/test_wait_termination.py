@@ -389,8 +389,16 @@ def test_node_drain_stops_waiting_when_replacements_exit_before_they_are_healthy
     ],
 )
 def test_node_drain_fails_only_when_replacement_has_node_but_does_not_run(
-    replicas: int, replacement: TaskState, force: bool, is_resumed: bool, is_pinned: bool, succeeds: bool
+    replicas: int,
+    replacement: TaskState,
+    force: bool,
+    is_resumed: bool,
+    is_pinned: bool,
+    succeeds: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("swarmbus.operations.task_replacements.CHECK_INTERVAL_S", 2.0)  # It polls for 15 minutes.
+
     async def scenario(loop: VirtualLoop) -> None:
         server, bus = ControlServer(), MemoryBus(MemoryNetwork())
         await server.listen(bus, SOCKET)

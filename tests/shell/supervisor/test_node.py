@@ -220,7 +220,7 @@ def test_start_fails_cleanly_when_port_is_in_use(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_manager_list_is_sent_to_child_processes_and_survives_restart_with_identity(tmp_path: Path) -> None:
+def test_manager_list_is_sent_to_child_processes_and_survives_stop_request_with_identity(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:
             bus = ZmqBus(process="agent", clock=SystemClock())
@@ -236,6 +236,8 @@ def test_manager_list_is_sent_to_child_processes_and_survives_restart_with_ident
                 assert peer in second.facts.managers
             status = await line.call(supervise.STATUS, Empty())
             assert status == node.status()
+            await line.call(supervise.STOP, Empty())
+            assert await node.wait_until_closed() is None
             await bus.close()
         assert "10.0.0.2:4242" in (tmp_path / "state.json").read_text()
         async with running(tmp_path) as node:
@@ -277,38 +279,13 @@ run_async(scene())
     assert done.returncode == 0, done.stderr
 
 
-def test_stop_request_over_socket_stops_node(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        node = new_node(tmp_path)
-        node.start()
-        await node.ready()
-        bus = ZmqBus(process="cli", clock=SystemClock())
-        line = await bus.dial(LocalAddress(path=str(tmp_path / "run" / "supervisor.sock")))
-        await line.call(supervise.STOP, Empty())
-        assert await node.wait_until_closed() is None
-        await bus.close()
-
-    run_async(scenario())
-
-
-def test_node_stops_when_child_never_becomes_ready(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        behave(tmp_path, "agent", "slow")
-        node = new_node(tmp_path)
-        node.start()
-        await eventually(lambda: "gateway" in node.ready_children)
-        await node.stop()
-
-    run_async(scenario())
-
-
 def test_node_retries_join_address_when_network_comes_up_late(tmp_path: Path) -> None:
     async def scenario() -> None:
         behave(tmp_path, "agent", "slow")
         first = new_node(tmp_path)
         first.start()
         await eventually(lambda: "gateway" in first.ready_children)
-        await first.stop()
+        await first.stop()  # It must stop although its agent never becomes ready.
         address = free_remote_api()
         again = new_node(tmp_path, join_addr=(address,))
         again.start()

@@ -23,6 +23,7 @@ from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.features.swarm_migration.cli.import_docker import COMMANDS
 from swarmbus.features.swarm_migration.core.standby import RECORD_LABEL
 from swarmbus.features.swarm_migration.workflows.cutover import Cutover
+from swarmbus.features.swarm_migration.workflows.source import DockerSwarm
 from swarmbus.kit.errors import Conflict, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId
@@ -256,7 +257,16 @@ class Clusters:
 
 
 @pytest.fixture
-def both(tmp_path: Path) -> Iterator[Clusters]:
+def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clusters]:
+    send = DockerSwarm._send
+
+    def read_directly(docker: DockerSwarm, path: str, body: Json | None = None, *more: Any, **named: Any) -> bytes:
+        """Skip the socket for successful reads, each of which would start a thread. Failed ones change nothing."""
+        if body is None and (response := engine.respond("GET", path, b""))[0] == 200:
+            return json.dumps(response[1]).encode()
+        return send(docker, path, body, *more, **named)
+
+    monkeypatch.setattr(DockerSwarm, "_send", read_directly)
     with scripted_engine(tmp_path, kind=Manager) as engine:
         assert isinstance(engine, Manager)
         yield Clusters(engine)

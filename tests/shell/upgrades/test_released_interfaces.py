@@ -33,9 +33,10 @@ HARMLESS = {
 }
 ANNOUNCED = {"swarmctl stack deploy --keep-order: removed", "swarmctl stack rollback --keep-order: removed"}
 """The deliberate breaks, each of which has an upgrade step in the changelog."""
+OLDEST, *BETWEEN, NEWEST = RELEASED_COMMITS
 
 
-@pytest.fixture(scope="module", params=RELEASED_COMMITS)
+@pytest.fixture(scope="module", params=[OLDEST, *(pytest.param(x, marks=pytest.mark.slow) for x in BETWEEN), NEWEST])
 def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the source of a released version, in a directory that is named after its commit."""
     directory = tmp_path_factory.mktemp(request.param, numbered=False)

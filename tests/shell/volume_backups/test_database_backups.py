@@ -25,11 +25,14 @@ from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, MESSAGE_
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job
 from tests.support.paths import ROOT
-from tests.support.third_party.restic_versions import restic_version  # noqa: F401
+from tests.support.third_party.restic_versions import SYSTEM_VERSION_IN_CI, restic_version  # noqa: F401
 from tests.support.waiting import wait_until
 from tests.unit.cli.test_database_files import BASE_BACKUP, DUMP, POSTGRESQL, SQLITE, write_files
 
-pytestmark = pytest.mark.usefixtures("restic_version")
+pytestmark = [
+    pytest.mark.usefixtures("restic_version"),
+    pytest.mark.parametrize("restic_version", SYSTEM_VERSION_IN_CI, indirect=True),
+]
 job = test_backup_job.job
 TRANSFER = """begin immediate;
 update accounts set balance = balance - 1 where id = 1; update accounts set balance = balance + 1 where id = 2000;
