@@ -32,6 +32,7 @@ LABEL_CHARACTERS: Final = 10
 """The number of characters in a port label's value that cost as much to apply as one more label."""
 FREE_KEY_LENGTH: Final = 200
 REFERRING_PORTS_MAX: Final = 100
+_CONTAINERS: Final = (tuple, list, dict, Value)
 
 
 class _Count(NamedTuple):
@@ -87,8 +88,11 @@ def _count_fields(prefix: str, values: Sequence[object]) -> Iterator[_Count]:
     if not records:
         return
     for field in records[0].__struct_fields__:
-        path, found = prefix + field, [getattr(each, field) for each in records]
-        if lists := [each for each in found if each and isinstance(each, tuple | list | dict)]:
+        found = [value for each in records if isinstance(value := getattr(each, field), _CONTAINERS) and value != ()]
+        if not found:
+            continue
+        path = prefix + field
+        if lists := [each for each in found if not isinstance(each, Value) and each]:
             limit = STRICT_LISTS.get(field) or LONG_LISTS.get(field, ITEMS_MAX)
             yield _Count(path, "values", max(map(len, lists)), limit, field in STRICT_LISTS)
             yield _Count(path, "values in total", sum(map(len, lists)), NESTED_ITEMS_MAX)
