@@ -145,7 +145,8 @@ def test_archive_restores_exact_times_in_either_order(lab: Lab) -> None:
     assert "another archiver is writing" in lab.archiver.fail_program("archive")[1]
 
 
-@pytest.mark.parametrize("major", [pytest.param(16, marks=pytest.mark.slow), 18])
+@pytest.mark.slow
+@pytest.mark.parametrize("major", [16, 18])
 def test_archive_of_idle_database_restores_past_seconds_without_new_segments(major: int) -> None:
     with ExitStack() as stack:
         lab = Lab(stack, major)

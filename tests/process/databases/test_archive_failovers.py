@@ -273,6 +273,7 @@ def test_archiver_follows_single_server_to_new_timeline_only_after_it_was_member
         assert lab.restore_rows() == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_archive_of_patroni_members_has_every_row_after_failover() -> None:
     with ExitStack() as stack:
         members = stack.enter_context(DatabaseMembers()).create()

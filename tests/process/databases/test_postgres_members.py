@@ -204,6 +204,7 @@ def test_crashed_primary_fails_over_and_interrupted_rewind_is_cloned(members: Da
     assert set(os.listdir(primary.volume)) == {MARKER_FILE, "postgres"}
 
 
+@pytest.mark.slow
 def test_standby_is_cloned_when_its_wal_is_gone(members: DatabaseMembers) -> None:
     primary, _, behind = members.settle()
     behind.stop()
@@ -238,7 +239,8 @@ def test_rolling_update_changes_passwords_memory_and_extensions(members: Databas
 
 
 @pytest.mark.skipif(not small_disk.is_possible(), reason="mounting a file system requires root")
-@pytest.mark.parametrize("needs_wal", [pytest.param(False, marks=pytest.mark.slow), True], ids=["switchover", "crash"])
+@pytest.mark.slow
+@pytest.mark.parametrize("needs_wal", [False, True], ids=["switchover", "crash"])
 def test_primary_with_full_disk_is_replaced_and_rejoins(needs_wal: bool) -> None:
     with DatabaseMembers() as members, small_disk.SmallDisk(members.all[0].volume, 400 << 20) as disk:
         first = members.all[0]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows.runtimes import name_stored_lock
 from swarmbus.operations.packages.downloads import MIRROR_VARIABLE
@@ -13,7 +11,7 @@ from tests.support.fakes.engine_channel import write_channel
 from tests.support.nodes.database_cluster import MARKS, database_cluster
 from tests.support.nodes.database_commands import Databases
 
-pytestmark = [pytest.mark.ci, *MARKS]
+pytestmark = MARKS
 
 
 def test_operator_deploys_stored_engine_lock_and_downgrades_only_on_request(tmp_path: Path) -> None:
