@@ -28,7 +28,8 @@ pytestmark = [*MARKS, pytest.mark.chaos]
 def database(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicatedDatabase]:
     if reason := missing():
         pytest.skip(reason)
-    with replicated_database(tmp_path_factory.mktemp("replicated"), spare_hosts=1) as database:
+    # The spare host is an empty network namespace until a test starts its node.
+    with replicated_database(tmp_path_factory.mktemp("replicated"), spare_hosts=1, write_pause_s=0.3) as database:
         yield database
 
 

@@ -34,7 +34,7 @@ from tests.support.nodes.database_cluster import DatabaseCluster
 from tests.support.nodes.swarm import SWARMCTL, Swarm, clean_environment
 from tests.support.oracles.write_history import Insert, Primary, find_lost_rows, find_overlaps
 from tests.support.paths import ROOT
-from tests.support.third_party.database_runtimes import install_runtime
+from tests.support.third_party.database_runtimes import copy_runtime_to_node, install_runtime
 from tests.support.waiting import scaled, wait_until
 
 NAME = "shop"
@@ -57,7 +57,7 @@ class ReplicatedDatabase:
         self._last_acknowledged: dict[str, Insert] = {}
         self._directory = hosts.nodes[0].state_dir.with_name("history")
 
-    def create(self) -> None:
+    def create(self, write_pause_s: float) -> None:
         self.cluster.swarmctl("db", "create", NAME, "--ha")
         self.url = self.cluster.swarmctl("db", "url", NAME).stdout.strip()
         self.query("CREATE TABLE writes (row text PRIMARY KEY); CREATE TABLE ballast (filler text)")
@@ -67,7 +67,7 @@ class ReplicatedDatabase:
         )
         grants = f"GRANT pg_read_all_stats TO {APP_ROLE}; GRANT EXECUTE ON FUNCTION pg_switch_wal TO {APP_ROLE}"
         self._run_in_primary("sh", "-c", f"{psql} -d {APP_DATABASE} -c '{grants}'")
-        self._start_writers()
+        self._start_writers(write_pause_s)
         self.wait_until_recovered()
 
     def stop_writers(self) -> None:
@@ -75,10 +75,11 @@ class ReplicatedDatabase:
             process.kill()
             process.wait()
 
-    def _start_writers(self) -> None:
+    def _start_writers(self, pause_s: float) -> None:
         self._directory.mkdir()
         self._directory.chmod(0o777)  # Each task has its own user.
-        command = (str(self._bin / "python"), "-I", str(shutil.copy(WRITER, self._directory)), str(self._directory))
+        writer = str(shutil.copy(WRITER, self._directory))
+        command = (str(self._bin / "python"), "-I", writer, str(self._directory), str(pause_s))
         for host, node in enumerate(self.hosts.nodes):
             wrapped = (*self.cluster.hosts.wrapper(host), *command, node.name)
             self._writers.append(subprocess.Popen(wrapped, env={**clean_environment(), "DATABASE_URL": self.url}))
@@ -276,10 +277,12 @@ def replicated_database(
     is_rootless: bool = False,
     spare_hosts: int = 0,
     has_small_disks: bool = True,
+    write_pause_s: float = 0.1,
 ) -> Iterator[ReplicatedDatabase]:
     """Start three managers with the real timers, the database, and its writers. An error gets a note with its logs."""
     # Download the packages first, because the nodes' hosts have no internet access.
-    runtime = install_runtime(Engine.POSTGRES, max(ENGINE_VERSIONS[Engine.POSTGRES]))
+    major = max(ENGINE_VERSIONS[Engine.POSTGRES])
+    runtime = install_runtime(Engine.POSTGRES, major)
     with ExitStack() as stack:
         cables = stack.enter_context(BridgedHosts(MEMBERS + spare_hosts))
         swarm = stack.enter_context(Swarm(directory))
@@ -287,10 +290,13 @@ def replicated_database(
         hosts = stack.enter_context(contextlib.closing(FaultyHosts(cluster, has_small_disks=has_small_disks)))
         for _ in range(MEMBERS):
             hosts.add_node()
+        if not is_rootless:
+            for node in hosts.nodes:
+                copy_runtime_to_node(Engine.POSTGRES, major, node.state_dir)
         database = ReplicatedDatabase(cluster, hosts, runtime, has_task_writers=not is_rootless)
         stack.callback(database.stop_writers)
         with saving_logs(database):
-            database.create()
+            database.create(write_pause_s)
             yield database
 
 

@@ -1,6 +1,6 @@
 """Inserts rows into ``$DATABASE_URL``, and appends the outcome of each attempt to a file in a directory.
 
-Run it with the Python of a database runtime, which has psycopg2: database_writer.py DIRECTORY NAME.
+Run it with the Python of a database runtime, which has psycopg2: database_writer.py DIRECTORY PAUSE_S NAME.
 
 It never cancels a statement, because PostgreSQL reports a canceled commit as a success. There are two writers:
 
@@ -20,8 +20,6 @@ import time
 
 import psycopg2
 
-PAUSE_S = 0.1
-NEW_CONNECTION_PAUSE_S = 1.0
 NEW_CONNECTIONS_MAX = 15
 CONNECT_TIMEOUT_S = 2
 INSERT = """
@@ -29,7 +27,7 @@ INSERT INTO writes VALUES (%s)
 RETURNING left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), extract(epoch FROM pg_postmaster_start_time())
 """
 
-directory, name = sys.argv[1:]
+directory, pause_s, name = sys.argv[1], float(sys.argv[2]), sys.argv[3]
 run = f"{name}-{time.monotonic_ns()}"
 numbers = itertools.count()
 history = os.open(f"{directory}/{run}.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -47,7 +45,7 @@ def insert_rows(writer, count):
                 cursor.execute(INSERT, (entry["row"],))
                 timeline, started_at = cursor.fetchone()
                 record(entry, primary=(int(timeline, 16), float(started_at)))
-                time.sleep(PAUSE_S)  # sleep: paces the load
+                time.sleep(pause_s)  # sleep: paces the load
     except psycopg2.Error as error:
         record(entry, error=" ".join(str(error).split())[:200] or type(error).__name__)
 
@@ -63,10 +61,10 @@ def write_through_new_connections():
         if len(threads) < NEW_CONNECTIONS_MAX:
             threads.append(threading.Thread(target=insert_rows, args=(f"{name}-new", 1), daemon=True))
             threads[-1].start()
-        time.sleep(NEW_CONNECTION_PAUSE_S)  # sleep: paces the load
+        time.sleep(10 * pause_s)  # sleep: paces the load
 
 
 threading.Thread(target=write_through_new_connections, daemon=True).start()
 while True:
     insert_rows(name, sys.maxsize)
-    time.sleep(2 * PAUSE_S)  # sleep: paces the load
+    time.sleep(2 * pause_s)  # sleep: paces the load

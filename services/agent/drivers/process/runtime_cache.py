@@ -90,6 +90,12 @@ class RuntimeCache(ImageCache):
     def get_path(self, name: str) -> Path:
         return self._directory / name
 
+    def name_directory(self, runtime: Runtime, stack: str) -> str:
+        contents = " ".join(sorted(f"{each.file_name}@{each.digest}" for each in runtime.packages))
+        appended = msgspec.json.encode(runtime.appended, order="sorted")
+        key = self._compute_key(stack, f"{contents} {appended.decode()}")
+        return f"{_STACK_PREFIX}{key}" if stack else key
+
     def find_installed(self, image: str) -> dict[str, str] | None:
         """Return the result of an earlier ``install`` if it is still valid."""
         record = self._read_record(image)
@@ -143,10 +149,7 @@ class RuntimeCache(ImageCache):
         return runtimes
 
     def _ensure_installed(self, runtime: Runtime, source: RegistryRepository, on_progress: ProgressCallback) -> str:
-        contents = " ".join(sorted(f"{each.file_name}@{each.digest}" for each in runtime.packages))
-        appended = msgspec.json.encode(runtime.appended, order="sorted")
-        key = self._compute_key(source.stack, f"{contents} {appended.decode()}")
-        name = f"{_STACK_PREFIX}{key}" if source.stack else key
+        name = self.name_directory(runtime, source.stack)
         with self._claim(source.image, name):
             if self.get_path(name).exists():
                 return name
@@ -154,6 +157,7 @@ class RuntimeCache(ImageCache):
             self._check_node(runtime, source, self.get_path(name))
             with self._create_staging_directory() as staging:
                 _download_packages(runtime, source, staging / "packages", on_progress)
+                appended = msgspec.json.encode(runtime.appended, order="sorted")
                 write_atomic(staging / "packages" / "appended.json", appended, mode=0o644)
                 on_progress(f"installing {source.display_name}")
                 self._run_installer(source, staging, self.get_path(name))
