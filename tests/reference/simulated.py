@@ -47,7 +47,7 @@ from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.fakes.memory_bus import MemoryBus
 
 RAFT_PACE = 6.0
-RELEASE_PAUSE_MIN_S = 0.5
+RELEASE_PAUSE_MIN_S, RELEASE_PAUSE_MAX_S = 1.0, 4.0
 """A release reads its stack as rarely as on a busy leader. At the usual rate, that takes most of a run's CPU time."""
 Response = tuple[int, str]
 
@@ -432,7 +432,7 @@ def run_scenario(
 
     with (
         patch.object(AgentSocket, "request_space", return_value=[]),
-        patch.object(pacing, "PAUSE_MIN_S", RELEASE_PAUSE_MIN_S),
+        patch.multiple(pacing, PAUSE_MIN_S=RELEASE_PAUSE_MIN_S, PAUSE_MAX_S=RELEASE_PAUSE_MAX_S),
     ):
         result = play(seed, faults=(), story=story, make_world=lambda *rest: World(*rest, (), managers=1, workers=2))
     return result.failure, "\n".join(transcript)
