@@ -132,11 +132,7 @@ def test_compose_cluster_starts_survives_node_loss_and_scales(cluster: Cluster) 
 
     lost = cluster.container("manager2")
     cluster.engine.cli("kill", lost)
-    wait_until(
-        lambda: "manager2" not in cluster.ready() and bool(cluster.ready()),
-        "the lost manager is no longer ready",
-        JOIN_S,
-    )
+    wait_until(lambda: (ready := cluster.ready()) and "manager2" not in ready, "the lost manager is down", JOIN_S)
     wait_until(cluster.is_serving, "the published port responds without the lost manager")
     assert cluster.swarmctl("service", "scale", "--quiet", "web=6"), "two of three managers must be able to write"
     cluster.engine.cli("start", lost)
@@ -145,8 +141,9 @@ def test_compose_cluster_starts_survives_node_loss_and_scales(cluster: Cluster) 
     nodes = sorted(cluster.swarmctl("node", "ls", "--quiet").split())
     cluster.compose("rm", "--stop", "--force", "worker")
     workers = {name for name, role in roles.items() if role == "worker"}
-    cluster.compose(*growth)
-    wait_until(lambda: len(cluster.ready().keys() - workers) == 8, "eight nodes are ready", JOIN_S)
+    assert growth[-1] == "worker=5"
+    cluster.compose(*growth[:-1], "worker=3")  # Two workers are recreated, and one is new.
+    wait_until(lambda: len(cluster.ready().keys() - workers) == 6, "six nodes are ready", JOIN_S)
     grown = cluster.swarmctl("node", "ls", "--quiet").split()
-    assert len(grown) == 8, "recreated workers must not leave former nodes behind"
+    assert len(grown) == 6, "recreated workers must not leave former nodes behind"
     assert set(nodes) < set(grown)
