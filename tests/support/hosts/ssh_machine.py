@@ -18,9 +18,11 @@ from types import MappingProxyType
 from typing import Self
 
 from swarmbus.kit.runtime.host.system_commands import find_command_path
-from tests.support.hosts.ports import free_port
 from tests.crashes import check_log
+from tests.support.hosts.ports import free_port
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
+from tests.support.nodes.timers import UNCOMPRESSED_INSTALLATION, write_timers
+from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
 SSHD = shutil.which("sshd", path="/usr/sbin:/sbin:/usr/bin")
@@ -62,6 +64,7 @@ PidFile none
 StrictModes no
 UsePAM no
 KexAlgorithms curve25519-sha256
+Ciphers aes128-gcm@openssh.com
 PermitRootLogin prohibit-password
 Subsystem sftp internal-sftp
 SetEnv {variables}
@@ -103,6 +106,7 @@ class SshMachine:
         self.directory, self.name, self.bin = directory, name, directory / "bin"
         self.port = free_port()
         self.bin.mkdir(parents=True)
+        self._timers = write_timers(directory / "swarmctl-timers", UNCOMPRESSED_INSTALLATION)
         for key in ("host", "user"):
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / key], check=True)
         self._write("known", f"[{address}]:{self.port} {(directory / 'host.pub').read_text()}")
@@ -165,7 +169,7 @@ class SshMachine:
     def swarmctl(self, *args: str, fails: bool = False, variables: Mapping[str, str] = MappingProxyType({})) -> str:
         """Run a local swarmctl that reaches this host and has its own contexts. Returns its output and its errors."""
         own = {"PATH": f"{self.bin}:{os.environ['PATH']}", "XDG_CONFIG_HOME": str(self.directory)}
-        environment = {**clean_environment(), **variables, **own}
+        environment = {**clean_environment(), "PYTHONPATH": f"{ROOT}:{self._timers}", **variables, **own}
         done = subprocess.run((*SWARMCTL, *args), env=environment, capture_output=True, text=True, check=False)
         assert bool(done.returncode) == fails, done.stderr
         return done.stdout + done.stderr

@@ -25,6 +25,8 @@ SHORT_CRASH_WATCH = {
 """A deployment that must fail because of a crash needs ``--stable``. The tutorial's test keeps the real value."""
 SHORT_ALERT_CHECK = {"swarmbus.features.alerts.shell.app:CHECK_INTERVAL_S": 1.0}
 """``test_why.py`` keeps the real value."""
+UNCOMPRESSED_INSTALLATION = {"swarmbus.operations.provision.install_archive:COMPRESSION": 0}
+"""For swarmctl. Compression takes half of an installation's CPU time. The first guide's test keeps the real value."""
 
 _SITECUSTOMIZE = """
 import sys
