@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -12,10 +13,11 @@ from typing import NamedTuple
 import pytest
 
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
+from tests.support.nodes.forked_swarmctl import run_forked
 from tests.support.nodes.swarm import Swarm, SwarmNode, clean_environment
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party import docker_engine
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
     pytest.mark.timeout(300),
@@ -55,15 +57,13 @@ class App(NamedTuple):
         return str(Path(sys.executable).parent / "swarmctl"), "-s", self.node.control_socket, *arguments
 
     def swarmctl(self, *arguments: str, code: int = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        done = subprocess.run(
-            self.build_command(*arguments),
-            cwd=self.directory,
-            env=clean_environment(),
-            input=stdin,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        command, env = self.build_command(*arguments), clean_environment()
+        if stdin or threading.current_thread() is not threading.main_thread():
+            done = subprocess.run(
+                command, cwd=self.directory, env=env, input=stdin, capture_output=True, text=True, check=False
+            )
+        else:
+            done = run_forked(command[1:], env, scaled(300), self.directory)
         assert done.returncode == code, done.stderr
         return done
 

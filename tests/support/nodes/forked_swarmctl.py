@@ -20,6 +20,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 from typing import IO, NoReturn
 
 from swarmbus.cli import swarmctl
@@ -57,7 +58,7 @@ def stop_server() -> None:
 
 
 def run_forked(
-    arguments: Sequence[str], environment: Mapping[str, str], timeout_s: float
+    arguments: Sequence[str], environment: Mapping[str, str], timeout_s: float, directory: Path = ROOT
 ) -> subprocess.CompletedProcess[str]:
     """Run one command like ``subprocess.run``. Only one thread may call this."""
     # A fork inherits all of this from the server, so a change requires a new server.
@@ -67,10 +68,11 @@ def run_forked(
         stop_server()
         _servers.append(_Server(environment, context))
     server, command, pid = _servers[0], (*SWARMCTL, *arguments), 0
+    request = json.dumps(list(map(os.fspath, (directory, *arguments)))).encode()
     readers, writers = zip(os.pipe(), os.pipe(), strict=True)
     try:
         try:
-            socket.send_fds(server.connection, [json.dumps(list(map(os.fspath, arguments))).encode()], writers)
+            socket.send_fds(server.connection, [request], writers)
         finally:
             for descriptor in writers:
                 os.close(descriptor)
@@ -116,7 +118,8 @@ def _serve(connection: socket.socket) -> None:
         with tempfile.TemporaryFile("w+") as imported:
             if not (pid := os.fork()):
                 connection.close()
-                _run_command(json.loads(request), streams, imported)
+                directory, *arguments = json.loads(request)
+                _run_command(directory, arguments, streams, imported)
             for descriptor in streams:
                 os.close(descriptor)
             connection.send(b"%d" % pid)
@@ -126,7 +129,7 @@ def _serve(connection: socket.socket) -> None:
                 import_module(name)
 
 
-def _run_command(arguments: list[str], streams: Sequence[int], imported: IO[str]) -> NoReturn:
+def _run_command(directory: str, arguments: list[str], streams: Sequence[int], imported: IO[str]) -> NoReturn:
     """Run swarmctl, and list the modules that later commands should find loaded."""
     for number, descriptor in enumerate(streams, 1):
         os.dup2(descriptor, number)
@@ -134,6 +137,7 @@ def _run_command(arguments: list[str], streams: Sequence[int], imported: IO[str]
     sys.argv, sys.orig_argv = [swarmctl.__file__, *arguments], [*SWARMCTL, *arguments]
     code = 1
     try:
+        os.chdir(directory)
         code = run_with_safe_streams(swarmctl.main)
         imported.writelines(f"{name}\n" for name in list(sys.modules) if name.startswith("swarmbus."))
         imported.flush()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import compileall
+import fcntl
 import io
 import os
 import re
@@ -23,7 +24,7 @@ from swarmbus.operations.provision.add_node import build_archive
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
-from tests.support.nodes.swarm import SWARMCTL, clean_environment, processes_of, run_supervisor
+from tests.support.nodes.swarm import SWARMCTL, clean_environment, processes_of, run_supervisor, run_swarmctl
 from tests.support.paths import ROOT
 
 INSTALL = """
@@ -46,6 +47,7 @@ VERSIONS = ROOT / "docs/reference/versions.md"
 RELEASED_COMMITS = re.findall(r"^\| [\d.]+ \| `([0-9a-f]+)` \|", VERSIONS.read_text(), re.MULTILINE)
 PREVIOUS_COMMIT = RELEASED_COMMITS[-1]
 """The latest release: the last row in the table of versions."""
+_COMPILED_RELEASE = Path(sys.prefix, "previous-release", PREVIOUS_COMMIT)
 OLDER = "\n# an older release\n"
 BROKEN = b"raise RuntimeError('this release is broken')\n"
 
@@ -91,9 +93,23 @@ def export_previous_release(
 
 def prepare_previous_release(directory: Path) -> Path:
     """Export the latest release, ready to be installed. Skips the test if the Git history lacks it."""
+    _COMPILED_RELEASE.parent.mkdir(exist_ok=True)
+    with _COMPILED_RELEASE.with_suffix(".lock").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not _COMPILED_RELEASE.exists():
+            staging = _COMPILED_RELEASE.with_suffix(".new")
+            shutil.rmtree(staging, ignore_errors=True)
+            staging.mkdir()
+            _compile_previous_release(staging)
+            staging.rename(_COMPILED_RELEASE)
+    subprocess.run(("cp", "-a", *_COMPILED_RELEASE.iterdir(), directory), check=True)
+    mark_as_older(directory / "swarmbus")  # Right after a release, the checkout has the same code.
+    return directory
+
+
+def _compile_previous_release(directory: Path) -> None:
     if error := export_previous_release(directory, PREVIOUS_COMMIT):
         pytest.skip(f"UPGRADES ARE UNTESTED: needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}")
-    mark_as_older(directory / "swarmbus")  # Right after a release, the checkout has the same code.
     for file in (directory / "services").rglob("*.py"):
         current = ROOT / file.relative_to(directory)
         bytecode = Path(cache_from_source(current))
@@ -102,7 +118,6 @@ def prepare_previous_release(directory: Path) -> Path:
             (file.parent / "__pycache__").mkdir(exist_ok=True)
             shutil.copy(bytecode, cache_from_source(file))
     compileall.compile_dir(directory / "services", quiet=1)  # Otherwise, every installation would compile it.
-    return directory
 
 
 def run_release(source: Path, *command: str, code: int = 0) -> str:
@@ -187,7 +202,12 @@ class InstalledSwarm:
 
     def swarmctl(self, *arguments: str, code: int = 0, source: Path = ROOT, via: str = "n1") -> str:
         """Run the swarmctl from ``source`` against a node. Returns its output, or its errors if ``code`` isn't 0."""
-        return run_release(source, *SWARMCTL, "-s", self.control_socket(via), *arguments, code=code)
+        arguments = ("-s", self.control_socket(via), *arguments)
+        if source != ROOT:
+            return run_release(source, *SWARMCTL, *arguments, code=code)
+        done = run_swarmctl(*arguments, timeout_s=600.0)
+        assert done.returncode == code, f"{arguments}: {done.stderr}"
+        return done.stderr if code else done.stdout
 
     def _up(self, name: str, remote_api: str, *options: str, token: str = "") -> None:
         where = ("--state-dir", self.state_dir(name), "--listen-remote-api", remote_api, "--hostname", name)
