@@ -53,12 +53,12 @@ class Recovered(NewCluster):
             assert not result.ops or self.write(*result.ops).conflict is None
         self.advance_time(5)
 
-    def recover(self, saved, *, newest=(), is_rehearsal=False, restore_data=lambda: None, **options):
+    def recover(self, saved, *, newest=(), is_rehearsal=False, restore_data=lambda: None, copied=(), **options):
         """Run all stages, with a leader change before the services."""
 
         def plan():
             return plan_recovery(
-                saved, newest, save(self), claimed=(), is_rehearsal=is_rehearsal, now=self.now, **options, copied=()
+                saved, newest, save(self), claimed=(), is_rehearsal=is_rehearsal, now=self.now, copied=copied, **options
             )
 
         self.store(plan().foundation)

@@ -33,18 +33,9 @@ class Repository:
         return Snapshot(f"a{self.count:011x}", datetime.fromtimestamp(self.now, UTC).isoformat(), tags=tags)
 
     def start(self, volume: list[Bookmark], *tags: str, **options: Any) -> Snapshot:
-        lineage, volume[:] = plan_backup(
-            group_branches(self.snapshots),
-            volume,
-            f"b{self.count:011x}",
-            self.now,
-            **options,
-            destination="",
-            is_empty=False,
-            was_empty=False,
-            may_adopt=True,
-            supersedes_all=False,
-        )
+        usual = {"destination": "", "is_empty": False, "was_empty": False, "may_adopt": True, "supersedes_all": False}
+        branches = group_branches(self.snapshots)
+        lineage, volume[:] = plan_backup(branches, volume, f"b{self.count:011x}", self.now, **usual | options)
         return self.build(*lineage.format_tags(), *tags)
 
     def finish(self, snapshot: Snapshot, *keep: str) -> Snapshot:
