@@ -25,8 +25,15 @@ from tests.support.paths import ROOT
 EXTERNAL_ERRORS = (SwarmError, OSError, EOFError, sqlite3.OperationalError)
 """A process may exit with these because a test killed its peer or filled its disk."""
 INTERNAL_ERRORS = (
-    *(FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError, PermissionError),
-    *(AlreadyExists, Internal, InvalidArgument, NotFound),
+    FileNotFoundError,
+    FileExistsError,
+    IsADirectoryError,
+    NotADirectoryError,
+    PermissionError,
+    AlreadyExists,
+    Internal,
+    InvalidArgument,
+    NotFound,
 )
 """The subclasses of those errors that neither cause explains."""
 _GROUP_MARGIN = re.compile(r"^ +(?:\| ?|\+ Exception Group )", re.MULTILINE)

@@ -31,11 +31,10 @@ from swarmbus.kit.model.states import (
 )
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_volume_key
 from swarmbus.kit.state.state import ObjectChangeEvent
-from tests.support.seeds import limit_examples
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 _replace = msgspec.structs.replace
-SEEDS = limit_examples(24, ci=12)
+SEEDS = 24
 EVENTS = 60
 QUICK = UpdateConfig(delay_s=0.0, monitor_s=0.0)
 

@@ -29,7 +29,6 @@ from swarmbus.kit.model.states import MountType, TaskState
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.components.installed_driver import install
 from tests.support.fakes.scripted_dispatcher import World, make_spec, make_task, one_world
-from tests.support.seeds import limit_examples
 
 ACTIONS = 30
 TIMEOUT_S = 3000
@@ -243,7 +242,7 @@ def test_new_task_never_writes_to_volume_while_old_task_is_still_stopping(
     monkeypatch.syspath_prepend(tmp_path / "site")
     install(tmp_path / "site", "moody", MOODY)
 
-    @settings(max_examples=limit_examples(20, ci=10))
+    @settings(max_examples=20)
     @given(seed=st.integers(0, 2**32))
     def run_scenario(seed: int) -> None:
         note(f"seed {seed}")

@@ -92,8 +92,14 @@ def test_database_follows_update_and_crash(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        *({"slot": 2}, {"service": "other"}, {"image": "b"}, {"env": ("DISABLE_DATABASE_COPY=1",)}),
-        *({"user": "0"}, {"privileged": True}, {"mounts": (VOLUME,)}, SECRETS),
+        {"slot": 2},
+        {"service": "other"},
+        {"image": "b"},
+        {"env": ("DISABLE_DATABASE_COPY=1",)},
+        {"user": "0"},
+        {"privileged": True},
+        {"mounts": (VOLUME,)},
+        SECRETS,
         {"configs": (ConfigReference(config_id="c", config_name="c"),)},
     ],
 )

@@ -35,7 +35,7 @@ from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, buil
 from tests.support.fakes.one_member_store import OneMemberStore
 from tests.support.fakes.registry import credentials
 from tests.support.virtual_time import run_in_virtual_time
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 from tests.unit.dispatcher.test_registry_addresses import running
 
 Run = Callable[[Callable[[DispatcherHarness, Agent], Awaitable[None]]], None]
@@ -82,7 +82,7 @@ async def start_task(swarm: DispatcherHarness, spec: ServiceSpec) -> str:
 
 
 async def read_first(swarm: DispatcherHarness, method: Any, request: Any, meta: Meta) -> Any:
-    async with asyncio.timeout(60), swarm.connection.open(method, request, meta=meta) as items:
+    async with asyncio.timeout(scaled(60)), swarm.connection.open(method, request, meta=meta) as items:
         return await anext(items)
 
 
