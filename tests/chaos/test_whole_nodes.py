@@ -34,7 +34,12 @@ from tests.support.nodes.manager_contacts import is_rollback_detectable
 from tests.support.nodes.swarm import READY_S, UNSCALED_ELECTIONS, Swarm, SwarmNode, processes_of, run_supervisor, send
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.usefixtures("forked_nodes"),
+    pytest.mark.chaos,
+    pytest.mark.timeout(WITHIN_S + 60.0),
+]
 
 
 @pytest.fixture

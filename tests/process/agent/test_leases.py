@@ -23,7 +23,7 @@ from tests.support.clients.lease_requests import send, wait_for_reply, write_rec
 from tests.support.nodes.swarm import CLOCK, Swarm, SwarmNode
 from tests.support.waiting import scaled, wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(400)]
 
 POLLER = """
 import json, os, socket, time

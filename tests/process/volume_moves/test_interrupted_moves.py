@@ -23,18 +23,19 @@ from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.ci,
+    pytest.mark.usefixtures("forked_nodes"),
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]
 AT_EACH_STAGE = pytest.mark.parametrize(
     "last", [pytest.param(False, marks=pytest.mark.slow), True], ids=["while it is copied", "when its task has ended"]
 )
-HOLD = "touch /data/held; while [ -e /data/hold ]; do sleep 0.02; done"
+HOLD = "touch /data/held; while [ -e /data/hold ]; do sleep 0.05; done"
 COUNT = f"""
 rm -f /data/held
 trap '{HOLD}; exit 0' TERM
 n=$(tail -n1 /data/log 2>/dev/null || echo 0)
-while :; do n=$((n+1)); echo $n >> /data/log; sleep 0.01; done
+while :; do n=$((n+1)); echo $n >> /data/log; sleep 0.05; done
 """
 """A script that counts, and exits on SIGTERM unless the hold file exists."""
 FAILURE_TIMEOUT_S = 60.0

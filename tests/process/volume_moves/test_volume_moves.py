@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.ci,
+    pytest.mark.usefixtures("forked_nodes"),
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
 ]

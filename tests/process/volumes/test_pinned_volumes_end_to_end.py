@@ -13,7 +13,7 @@ from swarmbus.kit.model.states import TaskState
 from tests.support.nodes.swarm import CLOCK, Swarm, SwarmNode, run_supervisor
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes"), pytest.mark.timeout(240)]
 WRITE = "trap 'sleep 2; exit' TERM; echo {{.Service.Name}} >>{{.Task.Volume}}/lives; sleep 1000000 & wait"
 """Stops slowly, so that `volume rm` arrives while the task of a removed service has the volume mounted."""
 VOLUME_REPORT_TIMEOUT_S = 15.0
