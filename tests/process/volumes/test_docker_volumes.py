@@ -27,6 +27,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from swarmbus.kit.model.workloads.leases import LEASE_LABEL
 from tests.shell.applications.test_retained_files import RECORD
 from tests.support.components.docker_node import lines_of, node_on
 from tests.support.fakes.scripted_dispatcher import ScriptedDispatcher, make_spec, make_task, one_agent, task_id
@@ -114,7 +115,8 @@ def test_driver_removes_only_containers_of_its_own_tasks(engine: DockerEngine, t
 def test_next_container_gets_files_of_exited_one_but_not_its_secrets(engine: DockerEngine, tmp_path: Path) -> None:
     secret = Secret(id="s", spec=SecretSpec(annotations=Annotations(name="s"), data=b"hush\n"))
     use = SecretReference(secret_id="s", secret_name="s", target=FileTarget(name="/srv/key"))
-    container = ContainerSpec(secrets=(use,), mounts=(Mount(type=MountType.VOLUME, target="/data"),))
+    mounts = (Mount(type=MountType.VOLUME, target="/data"),)
+    container = ContainerSpec(secrets=(use,), mounts=mounts, labels={LEASE_LABEL: "10s"})
     store, files = RetainedFileStore(tmp_path), TaskFileStore.of(tmp_path)
     secrets = files.get_task_directory(task_id(1))
 
@@ -125,6 +127,7 @@ def test_next_container_gets_files_of_exited_one_but_not_its_secrets(engine: Doc
             await old.update(dataclasses.replace(old._bundle, task_socket=str(files.get_socket_path(task_id(1)))))
             assert (await node.output(old), secrets.exists()) == (["hush"], False)
             files.remove_socket(task_id(1))
+            await old.update(dataclasses.replace(old._bundle, task_socket=""))  # as when the node leaves
             await keep_files(store, replace(RECORD, files=replace(RECORD.files, id="old")), make_spec(), old)
             assert not files.base_directory.exists()
             new = await node.task("cat /srv/* /data/*")
@@ -133,5 +136,29 @@ def test_next_container_gets_files_of_exited_one_but_not_its_secrets(engine: Doc
             await new.start()
             await new.wait()
             assert await lines_of(new) == ["a", "b"]
+
+    run_async(scenario())
+
+
+@pytest.mark.parametrize("has_anonymous_volume", [False, True])
+def test_missing_mount_source_loses_no_files_silently(engine: DockerEngine, tmp_path: Path, has_anonymous_volume):
+    (source := tmp_path / "published").mkdir()
+    mounts = [Mount(type=MountType.BIND, source=str(source), target="/shared")]
+    mounts += [Mount(type=MountType.VOLUME, target="/data")] * has_anonymous_volume
+    store, record = RetainedFileStore(tmp_path), replace(RECORD, files=replace(RECORD.files, id="old"))
+
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node:
+            old = await node.task("mkdir -p /srv/uploads; echo a >/srv/uploads/a", ContainerSpec(mounts=tuple(mounts)))
+            await node.output(old)
+            source.rmdir()
+            if has_anonymous_volume:
+                with pytest.raises(Failed, match="cannot read the volume at /data"):
+                    await keep_files(store, record, make_spec(), old)
+            else:
+                await keep_files(store, record, make_spec(), old)
+                files = [each for each in store.locate("old").rglob("*") if not each.is_dir()]
+                assert [(each.name, each.read_text()) for each in files] == [("a", "a\n")]
+            assert not source.exists()
 
     run_async(scenario())

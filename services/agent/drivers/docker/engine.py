@@ -491,14 +491,20 @@ class DockerEngineClient:
         return {each["Path"]: each["Kind"] == 1 for each in changes or () if each["Kind"] in {0, 1}}
 
     async def read_archive(self, name: str, path: str, read: Callable[[IO[bytes]], None]) -> None:
-        """Call ``read`` in a thread, with a tar stream of a container's path."""
+        """Call ``read`` in a thread, with a tar stream of a container's path.
 
+        The engine mounts a stopped container's volumes for that. If a source is missing, no path is found.
+        """
+        await self._read_stream(f"containers/{name}/archive", {"path": path}, read)
+
+    async def read_file_system(self, name: str, read: Callable[[IO[bytes]], None]) -> None:
+        """Call ``read`` in a thread, with a tar stream of all of a container's files outside its mounts."""
+        await self._read_stream(f"containers/{name}/export", {}, read)
+
+    async def _read_stream(self, endpoint: str, query: dict[str, str], read: Callable[[IO[bytes]], None]) -> None:
         def send_request(client: docker.APIClient) -> None:
-            url, headers = (
-                f"{client.base_url}/v{client.api_version}/containers/{name}/archive",
-                {"Accept-Encoding": "identity"},
-            )
-            with client.get(url, params={"path": path}, headers=headers, stream=True, timeout=CALL_TIMEOUT_S) as reply:
+            url, headers = f"{client.base_url}/v{client.api_version}/{endpoint}", {"Accept-Encoding": "identity"}
+            with client.get(url, params=query, headers=headers, stream=True, timeout=CALL_TIMEOUT_S) as reply:
                 client._raise_for_status(reply)
                 read(reply.raw)
 

@@ -34,8 +34,13 @@ def select_exports(files: OwnFiles, changed: Mapping[str, bool], whole: Collecti
     return sorted(x for x in found if found.isdisjoint(x[:index] for index, each in enumerate(x) if each == "/"))
 
 
-def extract_archive(files: OwnFiles, changed: Collection[str], path: str, stream: IO[bytes]) -> None:
-    """Extract the engine's archive of a path. Changed files get a time after ``files.since``. Raises Failed."""
+def extract_archive(
+    files: OwnFiles, changed: Collection[str], path: str, wanted: Collection[str], stream: IO[bytes]
+) -> None:
+    """Extract the ``wanted`` paths from the engine's archive of ``path``. Raises Failed.
+
+    Changed files get a time after ``files.since``.
+    """
     import tarfile  # noqa: PLC0415 - only nodes that run deployed applications need it
 
     from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members  # noqa: PLC0415
@@ -45,6 +50,8 @@ def extract_archive(files: OwnFiles, changed: Collection[str], path: str, stream
         with tarfile.open(fileobj=stream, mode="r|", tarinfo=LimitedTarInfo) as archive:
             for member in iter_members(archive):
                 own, owner = posixpath.join(top, member.name), (member.uid, member.gid)
+                if not is_covered(own, wanted):
+                    continue
                 parent, name = (own, "") if member.isdir() else posixpath.split(own)
                 with open_directory(files.directory, parent, creates=True, owner=owner) as directory:
                     if member.isdir():

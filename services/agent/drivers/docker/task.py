@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from msgspec import structs
 
@@ -66,6 +66,7 @@ from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
 from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
@@ -488,18 +489,34 @@ class DockerController:
         exports = select_exports(files, changes, [each.rstrip("/") for each in (*paths, *anonymous)])
         with ExitStack() as placeholders:
             self._create_missing_mount_sources(placeholders)
-            for path in exports:
-                with suppress(NotFound):
-                    await self._engine.read_archive(container.id, path, partial(extract_archive, files, changes, path))
+            unread = await self._export_paths(container, exports, partial(extract_archive, files, changes))
+        if volumes := [each for each in unread if is_covered(each, anonymous)]:
+            raise api.Failed(f"cannot read the volume at {volumes[0]}, because another mount's source is missing")
+        if unread:
+            await self._engine.read_file_system(container.id, partial(extract_archive, files, changes, "/", unread))
         # The copy lacks the other files of the image's directories, which may be code.
         shipped = {path for path, is_new in changes.items() if not is_new and not is_covered(path, exports)}
         shipped |= {parent for parent in map(posixpath.dirname, exports) if not changes.get(parent)}
         return replace(files, code_directories=files.code_directories | shipped, is_copy=True)
 
+    async def _export_paths(
+        self, container: InspectedContainer, paths: list[str], extract: Callable[[str, list[str], IO[bytes]], None]
+    ) -> list[str]:
+        """Extract the paths that exist. Return those that can't be read, because a mount's source is missing."""
+        for index, path in enumerate(paths):
+            try:
+                await self._engine.read_archive(container.id, path, partial(extract, path, ["/"]))
+            except NotFound:
+                try:  # Every container has this file.
+                    await self._engine.read_archive(container.id, "/.dockerenv", lambda _: None)
+                except NotFound:
+                    return paths[index:]
+        return []
+
     def _create_missing_mount_sources(self, cleanup: ExitStack) -> None:
         """Put empty files in the place of the secrets, configs, and socket that were deleted when the task exited.
 
-        The engine mounts them to read a stopped container. If one is missing, it reports every path as not found.
+        The engine mounts them to read single paths and anonymous volumes of a stopped container.
         """
         task_id, container = self._bundle.id, self._bundle.container
         if not self._files.get_task_directory(task_id).exists():
@@ -508,7 +525,7 @@ class DockerController:
             empty = Payload(kind=PayloadKind.CONFIG, target=FileTarget(name="empty"), data=b"", sensitive=False)
             cleanup.callback(self._files.remove, task_id)
             self._files.write(task_id, (TaskFile(name, empty, b"") for name in names), None)
-        if self._bundle.task_socket and not self._files.get_socket_directory(task_id).exists():
+        if has_lease(self._bundle.spec.task) and not self._files.get_socket_directory(task_id).exists():
             cleanup.callback(self._files.remove_socket, task_id)
             self._files.listen_on_socket(task_id).close()
 
