@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows.runtimes import name_stored_lock
 from swarmbus.operations.packages.downloads import MIRROR_VARIABLE
@@ -11,7 +13,7 @@ from tests.support.fakes.engine_channel import write_channel
 from tests.support.nodes.database_cluster import MARKS, database_cluster
 from tests.support.nodes.database_commands import Databases
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.ci]
 
 
 def test_operator_deploys_stored_engine_lock_and_downgrades_only_on_request(tmp_path: Path) -> None:

@@ -24,7 +24,15 @@ from swarmbus.operations.provision.add_node import build_archive
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
-from tests.support.nodes.swarm import SWARMCTL, clean_environment, processes_of, run_supervisor, run_swarmctl
+from tests.support.nodes.forked_swarmctl import stop_server
+from tests.support.nodes.swarm import (
+    SWARMCTL,
+    clean_environment,
+    command_of,
+    processes_of,
+    run_supervisor,
+    run_swarmctl,
+)
 from tests.support.paths import ROOT
 
 INSTALL = """
@@ -184,7 +192,8 @@ class InstalledSwarm:
             if (self.state_dir(name) / "certificates").exists():
                 run_supervisor("down", "--tasks", "--state-dir", str(self.state_dir(name)), timeout_s=90.0)
             shutil.rmtree(TaskFileStore.of(self.state_dir(name)).base_directory, ignore_errors=True)
-        assert not processes_of(self._directory), "the nodes left processes running"
+        stop_server()  # Its PATH can name the installation.
+        assert not list(map(command_of, processes_of(self._directory))), "the nodes left processes running"
         for log in self._directory.glob("*.log"):
             check_log(log.read_text())
         shutil.rmtree(self._directory)
