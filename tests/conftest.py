@@ -122,7 +122,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     tier = item.config.getoption("--tier")
     if report.failed:
-        report.sections.append(("replay", f"TEST_SEED={SEED} PYTHONHASHSEED={SEED} pytest '{item.nodeid}'"))
+        report.sections.append(("replay", f"TEST_SEED={SEED} .venv/bin/python -m tests.run '{item.nodeid}'"))
         if tier == EXPLORE:
             save_seed(tier_of(item), item.nodeid)
     return report

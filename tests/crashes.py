@@ -35,7 +35,7 @@ INTERNAL_ERRORS = (
     InvalidArgument,
     NotFound,
 )
-"""The subclasses of those errors that neither cause explains."""
+"""The subclasses of those errors that neither cause explains in a crash record."""
 _GROUP_MARGIN = re.compile(r"^ +(?:\| ?|\+ Exception Group )", re.MULTILINE)
 _TRACEBACK = "Traceback (most recent call last):\n"
 _CHAIN_LINKS = ("another exception occurred:\n\n", "the following exception:\n\n")
@@ -85,14 +85,14 @@ def find_crashes(log: str) -> list[str]:
             message = before.rstrip("\n").rpartition("\n")[2]
         trace = _FRAMES_AND_ERROR.match(rest)
         is_final = not rest.endswith(_CHAIN_LINKS) and not message.startswith("Exception ignored")
-        if trace and is_final and _PRODUCT_FRAME.search(trace[0]) and _is_bug(trace[1]):
+        if trace and is_final and _PRODUCT_FRAME.search(trace[0]) and _is_bug(trace[1], message):
             crashes.append(f"{message}\n{_TRACEBACK}{trace[0]}")
     return crashes
 
 
-def _is_bug(error_name: str) -> bool:
+def _is_bug(error_name: str, message: str) -> bool:
     kind = pydoc.locate(error_name)
-    if not isinstance(kind, type) or issubclass(kind, INTERNAL_ERRORS):
+    if not isinstance(kind, type) or ("CRITICAL" in message and issubclass(kind, INTERNAL_ERRORS)):
         return True
     # Each member of a group has its own traceback.
     return issubclass(kind, Exception) and not issubclass(kind, (*EXTERNAL_ERRORS, ExceptionGroup))

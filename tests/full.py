@@ -42,7 +42,7 @@ def run_steps(steps: Mapping[str, Sequence[str]], root: Path, journals: Path, sh
                 if name in journal.load(PASSED):
                     continue
                 variables = {**os.environ, "TEST_JOURNAL": str(directory / name), "TEST_NO_SKIPS": "1"}
-                if subprocess.run(command, cwd=root, env=variables, check=False).returncode:
+                if _run_step(command, root, variables):
                     failed.append(name)
                 journal.add(FAILED if name in failed else PASSED, name)
                 if find_commit(root) != commit:
@@ -60,6 +60,17 @@ def run_steps(steps: Mapping[str, Sequence[str]], root: Path, journals: Path, sh
         repeated = [name for name in steps if name in journal.load(FAILED) or Journal(directory / name).load(FAILED)]
     note = f", but only after an earlier failure in {', '.join(repeated)}" if repeated else ""
     return True, f"every test{shard and f' of shard {shard}'} passed {subject}{note}"
+
+
+def _run_step(command: Sequence[str], root: Path, variables: Mapping[str, str]) -> int:
+    """Return the exit code. After an interruption, ``subprocess.run`` would kill the step before its cleanup."""
+    with subprocess.Popen(command, cwd=root, env=variables) as step:
+        try:
+            return step.wait()
+        except KeyboardInterrupt:
+            step.terminate()
+            step.wait()
+            raise
 
 
 def main() -> int:

@@ -88,3 +88,10 @@ def test_full_run_credits_no_commit_with_results_of_changed_files(checkout: Path
     assert "on uncommitted files" in run(checkout, "true")[1]
     (checkout / "edit").unlink()
     assert run(checkout, "true")[2] == 3
+
+
+def test_interrupted_step_finishes_its_cleanup(checkout: Path, tmp_path: Path) -> None:
+    script = f"trap 'touch {tmp_path}/clean; exit' TERM; kill -INT $PPID; while :; do :; done"
+    is_passed, _ = run_steps({"test": ("sh", "-c", f"sleep 0.1; {script}")}, checkout, tmp_path / "journals")
+    assert not is_passed
+    assert (tmp_path / "clean").exists()
