@@ -1,4 +1,4 @@
-"""Tests that a database's data outlives mistakes and changes of its stack, on nodes that don't run as root."""
+"""Tests that a database's data outlives user errors and changes of its stack, on nodes that don't run as root."""
 
 from __future__ import annotations
 

@@ -33,9 +33,9 @@ class Repository:
         return Snapshot(f"a{self.count:011x}", datetime.fromtimestamp(self.now, UTC).isoformat(), tags=tags)
 
     def start(self, volume: list[Bookmark], *tags: str, **options: Any) -> Snapshot:
-        usual = {"destination": "", "is_empty": False, "was_empty": False, "may_adopt": True, "supersedes_all": False}
+        base = {"destination": "", "is_empty": False, "was_empty": False, "may_adopt": True, "supersedes_all": False}
         branches = group_branches(self.snapshots)
-        lineage, volume[:] = plan_backup(branches, volume, f"b{self.count:011x}", self.now, **usual | options)
+        lineage, volume[:] = plan_backup(branches, volume, f"b{self.count:011x}", self.now, **base | options)
         return self.build(*lineage.format_tags(), *tags)
 
     def finish(self, snapshot: Snapshot, *keep: str) -> Snapshot:
