@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
+import subprocess
 
 import pytest
 
-from tests.support.nodes.swarm import Swarm, run_supervisor, run_swarmctl
+from tests.support.nodes.forked_swarmctl import SWARMCTL
+from tests.support.nodes.swarm import Swarm, clean_environment, run_supervisor, run_swarmctl, send
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_nodes")]
@@ -36,8 +39,14 @@ def test_lost_managers_stay_out_and_keep_their_stores(swarm: Swarm) -> None:
         assert (done.returncode, "forced without this manager" in done.stderr) == (5, True)
         assert "last known state" not in done.stderr
     demote, promote = re.findall(r"swarmctl (node \w+mote n2)", explain())
+    supervisor = second.status().pid
+    send(supervisor, signal.SIGSTOP)  # The promotion starts before n2 can act on its demotion.
     first.swarmctl(*demote.split())
-    first.swarmctl(*promote.split())
+    command = (*SWARMCTL, "-s", first.control_socket, *promote.split())
+    with subprocess.Popen(command, env=clean_environment(), stderr=subprocess.PIPE, text=True) as promotion:
+        promotion.stderr.readline()
+        send(supervisor, signal.SIGCONT)
+    assert promotion.returncode == 0
     wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "n2 is a manager again")
     assert "former manager" not in explain()
     assert any((second.state_dir / "raft.old" / "log").iterdir())
