@@ -556,3 +556,7 @@ def test_config_rotation_works_like_secret_rotation() -> None:
     assert users == ("web",)
     assert [r.config_id for r in swarm.service().spec.task.container.configs] == ["c2"]
     assert len(swarm.running()) == 1
+
+
+def test_malformed_fingerprint_matches_no_content() -> None:
+    assert not is_content_rejected({"swarmbus.refused": "yes"}, b"value")

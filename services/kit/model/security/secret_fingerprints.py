@@ -67,5 +67,8 @@ def without_rejected_fingerprint(labels: dict[str, str], data: bytes) -> dict[st
 
 
 def matches_fingerprint(value_fingerprint: str, data: bytes) -> bool:
-    salt, _, _ = value_fingerprint.partition(":")
-    return bool(value_fingerprint) and compute_fingerprint(data, bytes.fromhex(salt)) == value_fingerprint
+    try:
+        salt = bytes.fromhex(value_fingerprint.partition(":")[0])
+    except ValueError:  # A user wrote the label.
+        return False
+    return bool(value_fingerprint) and compute_fingerprint(data, salt) == value_fingerprint
