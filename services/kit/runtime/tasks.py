@@ -70,9 +70,10 @@ class TaskOwner:
         error = task.exception()
         if error is None:
             return
+        is_awaited = self._failure is not None and not self._failure.done()
+        if not is_awaited and not isinstance(error, _EXPECTED):  # The owner might never learn of this bug.
+            Log(self.name).crash("background task crashed", error, task=task.get_name())
         if self._failure is None:
-            if not isinstance(error, _EXPECTED):  # Log the bug now, because the owner might never check for failures.
-                Log(self.name).crash("background task crashed", error, task=task.get_name())
             self._failure = task.get_loop().create_future()
         if not self._failure.done():
             self._failure.set_result(error)

@@ -31,6 +31,17 @@ def test_bug_in_unawaited_task_is_logged(error: Exception, is_logged: bool, caps
     assert ("KeyError" in capsys.readouterr().err) is is_logged
 
 
+@pytest.mark.crashes("a bug")
+def test_bug_is_logged_after_another_task_has_failed(capsys: pytest.CaptureFixture[str]) -> None:
+    async def main() -> None:
+        async with TaskOwner("beside") as owner:
+            for error in Unavailable("away"), KeyError("a bug"):
+                await asyncio.wait([owner.spawn("work", fail(error))])
+
+    asyncio.run(main())
+    assert "KeyError" in capsys.readouterr().err
+
+
 def test_watcher_reraises_unexpected_exception() -> None:
     class Connection:
         clock, timeout_s, remote = SystemClock(), 1.0, None
