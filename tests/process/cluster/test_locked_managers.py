@@ -113,6 +113,7 @@ def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
     assert first.wait_exit() == ExitCode.LOCKED
     assert is_encrypted(data_key(first))
     assert is_encrypted(node_key(first))
+    first.wrapper = ("env",)  # In /proc, a forked node has the environment of the process that forked it.
     first.start("--unlock-key", key)
     assert responds(first)
     assert key.encode() not in Path(f"/proc/{first.status().pid_of('agent')}/environ").read_bytes()
