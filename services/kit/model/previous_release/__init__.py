@@ -1,0 +1,1 @@
+"""Everything that a rolling upgrade from 0.5.0 needs. Each release replaces this package."""

@@ -1,0 +1,22 @@
+"""The list of migrations. A step's number is its position, starting at 1, so only append to the list."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from swarmbus.kit.model.objects import Object
+
+
+class StoreStep(NamedTuple):
+    upgrade: Callable[[Object], Object]
+    """Returns the object itself if there is nothing to change."""
+
+
+class DiskStep(NamedTuple):
+    upgrade: Callable[[Path], None]
+    """Takes the state directory."""
+
+
+STEPS: Final[tuple[StoreStep | DiskStep, ...]] = ()
