@@ -7,8 +7,6 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Self
 
-from msgspec.structs import replace
-
 from swarmbus.client.api_part import ApiPart, import_attribute
 from swarmbus.client.connection import ControlConnection, OrderT, WithoutLeader
 from swarmbus.client.socket import control_socket
@@ -19,7 +17,6 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.method import USER, Call, Empty, Reply, Request
 from swarmbus.kit.model.states import LogStream
-from swarmbus.kit.model.status.legacy_text import is_final_text
 from swarmbus.kit.runtime.clock import Clock, SystemClock
 from swarmbus.kit.runtime.ids import IdSource, SystemIds
 
@@ -193,9 +190,7 @@ class Client:
         """
         from swarmbus.kit.messages import diagnosis  # noqa: PLC0415 - slow to import
 
-        reply = await self._connection.call(diagnosis.WHY, diagnosis.WhyRequest(ref=ref, stale=stale))
-        findings = (replace(each, is_final=each.is_final or is_final_text(each.waits_for)) for each in reply.findings)
-        return replace(reply, findings=tuple(findings))
+        return await self._connection.call(diagnosis.WHY, diagnosis.WhyRequest(ref=ref, stale=stale))
 
     async def last_log_lines(self, task: str, lines: int = 3) -> tuple[str, ...]:
         """Return a task's last log lines, or an empty tuple if its node doesn't respond quickly."""

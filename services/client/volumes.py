@@ -17,7 +17,6 @@ from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.legacy_text import with_pin_option
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
@@ -85,7 +84,7 @@ class Volumes:
             return ()
         request = volumes.VolumeNoticesRequest(specs=concerned, removed=removed)
         reply = await self._connection.call(volumes.VOLUME_NOTICES, request)
-        return tuple(map(with_pin_option, reply.notices))
+        return tuple(each.replace("volume-keep=", "volume-pin=") for each in reply.notices)  # From a leader of 0.5.0.
 
     async def problems(self, *, stale: bool = False) -> tuple[volumes.VolumeProblem, ...]:
         """Return the volume problems, with the affected tasks and the remedies."""

@@ -92,7 +92,7 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     maybe_executed: bool = False
     """Whether the call may have taken effect."""
     reason: str = ""
-    """An ``ErrorReason``, as a string so that later releases can add values. Use ``legacy_text.has_error_reason``."""
+    """An ``ErrorReason``, as a string so that later releases can add values."""
     local_digests: tuple[str, ...] | None = None
     """For a failed image lookup, the value of ``ImageResult.local_digests``."""
     dependents: Dependents | None = None

@@ -59,7 +59,7 @@ COMMON_MODULES = (
     "swarmbus.kit.messages.registry",
     "swarmbus.kit.model.firewall.report",
     "swarmbus.kit.model.security.stored_logins",
-    "swarmbus.kit.model.status.legacy_text",
+    "swarmbus.kit.model.status.status_reasons",
     "swarmbus.kit.model.validation.validate",
     "swarmbus.kit.runtime.host.local_address",
     "swarmbus.kit.runtime.host.overlay_support",

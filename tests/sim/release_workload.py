@@ -33,7 +33,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, FailureAction, Role, UpdateState
-from swarmbus.kit.model.status.legacy_text import is_paused_without_evidence
+from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, with_stable_spec
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from tests.sim.checkers import all_checkers

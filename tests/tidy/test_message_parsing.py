@@ -1,4 +1,4 @@
-"""Checks that only ``legacy_text.py`` depends on the wording of swarmbus's own messages. Other code uses fields."""
+"""Checks that only the listed files depend on the wording of swarmbus's own messages. Other code uses fields."""
 
 from __future__ import annotations
 
@@ -41,11 +41,14 @@ OTHER_PROGRAMS = {
 NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
 """The files in which ``message`` is a dictionary."""
 EXCEPTIONS = {
+    "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
+    "kit/model/status/finding_text.py": "shortens findings for display",
+    "kit/model/storage/backup_messages.py": "reads the results of backup tasks, which have no fields",
     "web/dashboard/format.js": "finds the warnings in a command's output",
     "features/releases/static/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",
     "web/dashboard/views.js": "drops the verb of a node's issue",
-    "kit/model/objects.py": "has a public property, and legacy_text.py imports this module",
+    "kit/model/objects.py": "has a public property, and the parsers import this module",
 }
 
 
@@ -53,11 +56,11 @@ def is_parsing(line: str) -> bool:
     return bool(_CANDIDATE.search(line) and _PARSING.search(line))
 
 
-def test_only_legacy_text_parses_messages() -> None:
+def test_only_listed_files_parse_messages() -> None:
     source = ROOT / "services"
     paths = (each for each in source.rglob("*") if each.suffix in {".py", ".js"})
     found = {str(each.relative_to(source)) for each in paths if any(map(is_parsing, each.read_text().splitlines()))}
-    assert found == {"kit/model/status/legacy_text.py", *OTHER_PROGRAMS, *NOT_MESSAGES, *EXCEPTIONS}
+    assert found == {*OTHER_PROGRAMS, *NOT_MESSAGES, *EXCEPTIONS}
 
 
 @pytest.mark.parametrize(

@@ -16,11 +16,12 @@ import pytest
 import swarmbus
 from swarmbus.agent.core.driver_results import Exit
 from swarmbus.dispatcher.core.brokers.exec import describe_exec_action
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.messages.redaction import redact_exec_command
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
+from swarmbus.kit.model.previous_release.status_parsing import parse_task_error
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import parse_task_error, redact_exec_command
 from swarmbus.kit.model.status.reasons import describe_reason
 from swarmbus.web.core import errors as docker_errors
 
@@ -30,10 +31,9 @@ FINDINGS = "dispatcher/core/health/services.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {
-    "^exec: runs $": ["kit/model/status/legacy_text.py"],
+    "^exec: runs $": ["kit/messages/redaction.py"],
     "^ in stacks$": ["kit/model/security/users.py"],
     "^(withheld)$": ["kit/model/security/secret_fingerprints.py"],
-    "volume-keep=": ["dispatcher/core/local_volumes/warnings.py", "kit/model/status/legacy_text.py"],
     "^rejected: no room$": ["kit/model/objects.py"],
     "^pending task scheduling$": ["dispatcher/core/tasks/lifecycle.py"],
     "no room for {} MB more": ["addons/images/store.py"],
@@ -44,11 +44,11 @@ FROZEN = {
     ],
     "^pulling {}": ["agent/drivers/docker/pull_progress.py"],
     "^getting {}": ["agent/drivers/process/app_cache.py"],
-    "^pulling $": ["kit/model/status/legacy_text.py"],
-    "^getting $": ["kit/model/status/legacy_text.py"],
+    "^pulling $": ["kit/model/status/status_text.py"],
+    "^getting $": ["kit/model/status/status_text.py"],
     "^task {}$": [TASK_FINDINGS],
     "^service {}$": [FINDINGS, "dispatcher/core/health/certificates.py"],
-    "^nothing: $": ["kit/model/status/legacy_text.py"],
+    "^nothing: $": ["kit/model/status/finding_text.py"],
     "^the host was restarted$": ["agent/taskd/task.py"],
     "^task: {}, and its exit status is not known$": ["agent/taskd/task.py"],
     "^exited before it became healthy: {}$": ["agent/shell/health.py", "agent/drivers/docker/task.py"],
@@ -56,9 +56,6 @@ FROZEN = {
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
     "^user {} ({}) on {}$": ["dispatcher/shell/requests.py"],
     "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],
-    "^network {} is used by: ": ["dispatcher/core/control/networks.py"],
-    "^is used by {}$": ["dispatcher/core/control/secrets_configs.py"],
-    "^{} took too long$": ["kit/bus/connection.py", "kit/bus/server_connection.py"],
     "^another program listens there$": ["gateway/shell/data_plane_workers.py"],
     "^supervisor: {}": ["cli/supervisor.py", "supervisor/shell/run.py"],
     "^supervisor: $": ["cli/node/detached.py", "operations/provision/remote_install.py"],
@@ -106,9 +103,3 @@ def test_exit_code_is_parsed_from_task_error() -> None:
 def test_conflicts_are_translated_to_docker_messages() -> None:
     port = FailedPrecondition("port 80/tcp is already published by service 'web'")
     assert "port '80' is already in use by service 'web'" in docker_errors.to_http_error(port)[1]
-    network = FailedPrecondition("network 'back' is used by: web")
-    assert "network back is in use by service web" in docker_errors.to_http_error(network)[1]
-    secret = InvalidArgument.at("secret", "is used by services a, b")
-    assert str(docker_errors.make_in_use_error("secret", "key", secret)).endswith(
-        "in use by the following services: a, b"
-    )

@@ -7,8 +7,8 @@ from signal import SIGKILL
 from typing import NewType
 
 from swarmbus.kit.model.objects import PortStatus, SavedVolume
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 
 Handle = NewType("Handle", bytes)
 """Opaque data, at most 4 KiB, that lets a driver find a started task again. It is stored before RUNNING is reported."""

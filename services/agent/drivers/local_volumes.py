@@ -16,8 +16,8 @@ from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
 from swarmbus.kit.runtime.files import make_directory
 

@@ -20,8 +20,8 @@ from swarmbus.agent.drivers import api
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.taskd.wire import FULL_ERRORS
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.previous_release.status_parsing import parse_task_error
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
-from swarmbus.kit.model.status.legacy_text import parse_task_error
 
 DISK_RETRY_S = 1.0
 

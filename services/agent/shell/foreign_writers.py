@@ -33,8 +33,8 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 from swarmbus.kit.model.storage.mounted_data import locate_data
 from swarmbus.kit.runtime.log import Log

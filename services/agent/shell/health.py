@@ -21,8 +21,8 @@ from swarmbus.agent.drivers import api
 from swarmbus.agent.shell.port_locator import PortLocator, list_listening_ports
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import ContainerSpec
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.tasks import TaskOwner
 

@@ -33,8 +33,8 @@ from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.kit.messages.session import AssignedTask
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.states import MountType, TaskState
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_engine
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.log import Log

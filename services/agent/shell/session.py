@@ -59,7 +59,6 @@ from swarmbus.kit.messages.supervise import NodeReport, ShutdownNotice
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.states import IssuanceState
-from swarmbus.kit.model.status.legacy_text import has_error_reason
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, has_duplicate_identity
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.runtime.host.local_address import own_address
@@ -305,7 +304,7 @@ class _SessionAttempt:
             await self._report_to_link(error)
             if isinstance(error, errors.Distrusted):
                 await self._session._runtime.node.report_node(NodeReport(distrusts=True))
-            if has_error_reason(error, errors.ErrorReason.DUPLICATE_IDENTITY):
+            if error.details.reason == errors.ErrorReason.DUPLICATE_IDENTITY:
                 await self._session.report_duplicate_node_identity(str(error))
             rejected = self._is_unknown_node_error(error)
             if rejected:

@@ -13,8 +13,8 @@ from swarmbus.kit.model.networking.sites import get_site, is_relay
 from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, Service, TokenLimits
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
 from swarmbus.kit.model.status.downtime import format_downtime
-from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.time_format import format_duration, format_timestamp
 from swarmbus.kit.model.typed_data.node_reports import LAST_DOWNTIME, TUNNEL
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas

@@ -12,7 +12,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_issues
-from swarmbus.kit.model.status.legacy_text import format_status_message
+from swarmbus.kit.model.status.status_text import format_status_message
 
 ISSUE_CHARACTERS_MAX = 72
 

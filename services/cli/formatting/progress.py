@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput, TextStyle, colorize, has_color, replace_control_chars
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import format_status_message, is_download_note, strip_download_size
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
+from swarmbus.kit.model.status.status_text import format_status_message, is_download_note, strip_download_size
 
 MAX_DISPLAYED_SLOTS = 20
 """If a service has more tasks than this, only the overall progress and the reasons that tasks aren't running are shown."""

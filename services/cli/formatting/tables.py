@@ -13,9 +13,9 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Node, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, Reachability, TaskState
-from swarmbus.kit.model.status.legacy_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
 from swarmbus.kit.model.status.short_references import SHORT_ID
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image, split_image
 from swarmbus.kit.model.syntax.time_format import format_time_ago
 from swarmbus.kit.model.workloads.scaling_text import list_replica_notes

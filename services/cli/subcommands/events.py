@@ -14,10 +14,10 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_repeatable_flag
 from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import format_actor
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_timestamp

@@ -13,10 +13,11 @@ from swarmbus.cli.framework.command_registry import Command, with_extensions
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag, add_no_trunc_flag
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object
-from swarmbus.kit.model.status.legacy_text import format_actor, format_status_message
 from swarmbus.kit.model.status.short_references import SHORT_ID, shorten_references
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.flatten import flatten_json
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp

@@ -17,7 +17,7 @@ from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.paused_activities import describe_pauses
 from swarmbus.kit.model.status.issues import order_by_cause
-from swarmbus.kit.model.status.legacy_text import format_status_message
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.time_format import format_age
 
 

@@ -51,9 +51,9 @@ from swarmbus.kit.model.objects import ManagerPeer, Node, NodeDescription, Secre
 from swarmbus.kit.model.security.stored_logins import get_login_scope
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.runtime.clock import Clock

@@ -20,11 +20,11 @@ from swarmbus.kit import errors
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages import stored_operations as messages
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.model.actors import split_actor
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.states import NodeState, Role
-from swarmbus.kit.model.status.legacy_text import split_actor
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import (
     LINES_MAX,

@@ -18,9 +18,9 @@ from swarmbus.dispatcher.shell.audit import AuditLogPage, AuditReader
 from swarmbus.dispatcher.shell.stream_signals import StreamSignalGroup
 from swarmbus.kit.errors import FailedPrecondition, Problem, Unavailable, reject
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents, WatchObjects
+from swarmbus.kit.model.actors import split_actor
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service, SpecVersion, Task
 from swarmbus.kit.model.objects_part import list_unlisted_kinds
-from swarmbus.kit.model.status.legacy_text import split_actor
 from swarmbus.kit.state.redaction import without_secrets
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table, encode_object, get_unique_name

@@ -28,10 +28,10 @@ from swarmbus.features.releases.records import Release, ReleaseState, check_is_l
 from swarmbus.features.releases.workflows.planning import change_text
 from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.status.legacy_text import format_actor
 from swarmbus.kit.model.syntax.image_names import format_image, is_in_builtin_registry
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off

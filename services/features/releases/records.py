@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.objects import RELEASE_KIND as RELEASE_KIND
 from swarmbus.kit.errors import Conflict, Problem
+from swarmbus.kit.model.actors import parse_actor_user
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Object, Resource
@@ -31,7 +32,6 @@ from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, Dependency, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.model.status.legacy_text import parse_actor_user
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import VariableChanges

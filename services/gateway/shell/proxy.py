@@ -40,7 +40,6 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User, UserRole
-from swarmbus.kit.model.status.legacy_text import is_denied_to_role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 
@@ -400,11 +399,6 @@ class _RequestState:
 
     async def prepare_retry_or_raise(self, error: SwarmError) -> None:
         """Prepare the next attempt, or raise the error for the caller."""
-        if is_denied_to_role(error, USER):
-            raise Unavailable(
-                "the leader runs an earlier version: connect to a manager of that version, or finish the upgrade",
-                Details(maybe_executed=self._maybe_executed, leader_addr=self._leader.addr if self._leader else ""),
-            )
         self._attempts += 1
         self._maybe_executed = self._maybe_executed or error.details.maybe_executed
         if self._maybe_executed:

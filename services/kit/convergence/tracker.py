@@ -16,9 +16,9 @@ from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import SlotKey, get_slot_key
-from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
+from swarmbus.kit.model.status.status_reasons import get_status_reason, get_update_reason
 from swarmbus.kit.model.workloads.canary import describe_canary_step, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion
 from swarmbus.kit.model.workloads.restarts import is_crash_loop

@@ -37,7 +37,6 @@ from swarmbus.kit.model.security.system_secrets import has_system_label
 from swarmbus.kit.model.security.users import KIND, UserRole
 from swarmbus.kit.model.specs import SecretSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
-from swarmbus.kit.model.status.legacy_text import redact_exec_command
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
@@ -99,6 +98,14 @@ def _redact_labels(labels: dict[str, str]) -> dict[str, str]:
         field = "request_headers" if key.startswith(LABELS) else "metrics"
         redacted[key] = "\n".join(redact_field(field, redacted[key].split("\n")))
     return redacted
+
+
+_EXEC_CAUSE_PREFIX = "exec: runs "
+"""The prefix of an event cause that contains a command. See the dispatcher's ``describe_exec_action``."""
+
+
+def redact_exec_command(cause: str) -> str:
+    return f"{_EXEC_CAUSE_PREFIX}a command" if cause.startswith(_EXEC_CAUSE_PREFIX) else cause
 
 
 _CAUSE: Mapping[str, Callable[[Any], object]] = {"cause": redact_exec_command}

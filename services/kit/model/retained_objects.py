@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -21,12 +22,11 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.status.legacy_text import parse_retained_label
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack
 
 RETAINED_LABEL: Final = "swarmbus.retained"
-"""The label of a retained object. ``legacy_text.format_retained_label`` returns its value."""
+"""The label of a retained object. ``format_retained_label`` returns its value."""
 
 
 def is_retained(annotations: Annotations) -> bool:
@@ -98,3 +98,14 @@ def check_label_change(noun: str, old: Annotations, new: Annotations) -> None:
             f"cannot retain {noun} {new.name}, because it would still expire: "
             f"remove its label {EXPIRY_LABEL} in the same update"
         )
+
+
+def format_retained_label(owner_type: str, owner: str) -> str:
+    """Return the label value of a retained object. Release 0.4.0 requires the form of a command."""
+    return f"swarmctl {owner_type} rm {owner}"
+
+
+def parse_retained_label(value: str) -> tuple[str, str]:
+    """Return the type and name of a retained object's owner, or empty strings."""
+    found = re.fullmatch(r"swarmctl ([a-z-]{1,30}) rm ([A-Za-z0-9][A-Za-z0-9_.-]*)", value)
+    return ("", "") if found is None else (found[1], found[2])

@@ -13,7 +13,7 @@ import msgspec
 from swarmbus.kit.messages.control import ObjectEvent
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.status.legacy_text import may_quote_probe_output, without_probe_output
+from swarmbus.kit.model.status.probe_output import may_quote_probe_output, without_probe_output
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
 
 

@@ -23,8 +23,9 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability, TaskState
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
-from swarmbus.kit.model.status.legacy_text import format_status_message, get_task_reason
 from swarmbus.kit.model.status.short_references import shorten_references
+from swarmbus.kit.model.status.status_reasons import get_task_reason
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task

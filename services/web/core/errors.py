@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from swarmbus.kit import errors
-from swarmbus.kit.model.status.legacy_text import parse_dependents, to_docker_wording
 from swarmbus.spec.json import BadRequest
 
 
@@ -61,7 +61,10 @@ def to_http_error(error: errors.SwarmError) -> tuple[int, str]:
 def _format_message(error: errors.SwarmError) -> str:
     if (found := error.details.dependents) is not None and found.target_type == "network":
         return f"network {found.target} is in use by service {found.names}"
-    return to_docker_wording(str(error))
+    # Clients search for Docker's wording. A port conflict is stored as text with its transaction's result.
+    return re.sub(
+        r"\bport (\d+)/\w+ is already published by service", r"port '\1' is already in use by service", str(error)
+    )
 
 
 def make_no_leader_error(missing: str) -> NoLeader:
@@ -100,8 +103,9 @@ def make_name_conflict_error(noun: str, name: str) -> errors.AlreadyExists:
 def make_in_use_error(noun: str, name: str, error: errors.InvalidArgument) -> errors.InvalidArgument:
     """Return Docker's error for an object that services still use."""
     found = error.details.dependents
-    kind, users = parse_dependents(error) if found is None else (found.noun, found.names)
-    return errors.InvalidArgument(f"{noun} '{name}' is in use by the following {kind}: {users}") if users else error
+    if found is None:
+        return error
+    return errors.InvalidArgument(f"{noun} '{name}' is in use by the following {found.noun}: {found.names}")
 
 
 def make_immutable_data_error(noun: str, error: errors.InvalidArgument) -> errors.InvalidArgument:

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN, format_count
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
-from swarmbus.kit.model.status.legacy_text import format_status_message, suggests_stack_rollback
 from swarmbus.kit.model.status.remedy import host_command, suggest
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.spec.json import Json
 
@@ -61,14 +61,14 @@ def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
 
 
 def _find_rollback_stack(issue: Issue) -> str:
-    """Return the stack that the remedy rolls back, or an empty string. Text can name only the issue's own stack."""
+    """Return the stack that the remedy rolls back, or an empty string."""
     for command in issue.commands:
         if (
             command.argv[1:3] in {("stack", "rollback"), ("deploy", "--rollback"), ("deploy", "--to")}
             and len(command.argv) > 3
         ):
             return command.argv[-1]
-    return issue.stack if not issue.commands and suggests_stack_rollback(issue.remedy, issue.stack) else ""
+    return ""
 
 
 def _find_linked_object(issue: Issue, state: Json) -> str:

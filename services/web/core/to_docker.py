@@ -26,8 +26,8 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ServiceSpec
 from swarmbus.kit.model.states import PublishMode, Reachability, Role, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.spec.docker import to_docker
 from swarmbus.spec.json import Json, omit_empty_values, seconds_to_nanoseconds

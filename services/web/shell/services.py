@@ -12,8 +12,7 @@ from swarmbus.kit.model.ids import build_spec_version_id
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.port_protections import describe_kept_protections, list_removed_protections, take_drop_label
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.legacy_text import with_pin_option
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
+from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, PIN_LABEL
 from swarmbus.kit.model.validation.validate import find_service_warnings
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
@@ -128,7 +127,7 @@ class ServiceHandlers:
     async def get_compatibility_warnings(self, spec: ServiceSpec) -> tuple[str, ...]:
         """Return warnings about settings that don't behave as they do in Docker, or that can't take effect."""
         notices = await self._context.client.volumes.notices(spec)
-        volume_warnings = (with_pin_option(each, f"{PIN_LABEL}=no as a volume-label") for each in notices)
+        volume_warnings = (each.replace(NO_PIN_OPTION, f"{PIN_LABEL}=no as a volume-label") for each in notices)
         others = () if spec.autoscale is None else await self._context.client.services.list()
         scaling_warnings = find_scaling_warnings([spec], (*(each.spec for each in others), spec))
         spec_warnings = (*map(str, find_service_warnings(spec)), *volume_warnings, *scaling_warnings)

@@ -11,9 +11,9 @@ import pytest
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_conditions import NodeCondition, get_node_conditions
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from tests.support.components.docker_node import OFFLINE
 from tests.support.fakes.scripted_dispatcher import (
     NODE,

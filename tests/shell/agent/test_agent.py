@@ -14,7 +14,7 @@ import pytest
 from swarmbus.agent.core.probes import HttpProbe
 from swarmbus.agent.drivers.api import Controller, Observed
 from swarmbus.agent.shell.health import HealthProber
-from swarmbus.kit.errors import DeadlineExceeded, Unavailable
+from swarmbus.kit.errors import DeadlineExceeded, Details, ErrorReason, Unavailable
 from swarmbus.kit.messages.logs import LogOptions, LogRequest
 from swarmbus.kit.messages.session import Assignments, SessionMessage
 from swarmbus.kit.model.ids import NodeId, SecretId, SubscriptionId
@@ -467,7 +467,9 @@ def test_statuses_are_resent_in_same_session_when_leader_is_slow(tmp_path: Path)
 
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
-            dispatcher.status_error = DeadlineExceeded("session.update_status took too long")
+            dispatcher.status_error = DeadlineExceeded(
+                "session.update_status took too long", Details(reason=ErrorReason.TIMED_OUT)
+            )
             dispatcher.assign(make_task(), specs=(make_spec(),))
             await eventually(lambda: dispatcher.rejected_batches >= 2)
             assert not dispatcher.batches

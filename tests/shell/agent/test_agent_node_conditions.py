@@ -12,9 +12,9 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import EngineDescription, Node
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_conditions import NodeCondition, get_node_conditions
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from tests.support.fakes.scripted_dispatcher import make_spec, make_task, one_agent, one_world, task_id
 from tests.support.running import run_async
 from tests.support.waiting import eventually

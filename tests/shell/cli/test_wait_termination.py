@@ -483,7 +483,10 @@ def test_drain_names_tasks_that_wait_for_node_to_return(
 
 def test_why_marks_outcome_as_final_when_leader_is_of_earlier_release() -> None:
     async def work(client: Client, server: ControlServer) -> None:
-        server.findings = (replace(NO_NODE_FINDING, waits_for="nothing: the task stopped"), NO_NODE_FINDING)
+        server.findings = (
+            replace(NO_NODE_FINDING, waits_for="nothing: the task stopped", is_final=True),
+            NO_NODE_FINDING,
+        )
         outcome, wait = (await client.why("web")).findings
         assert (outcome.is_final, outcome.detail) == (True, "the task stopped")
         assert wait == NO_NODE_FINDING

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus import BlockingClient, service_spec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.legacy_text import without_probe_output
+from swarmbus.kit.model.status.probe_output import without_probe_output
 from tests.support.components.web_harness import WebHarness
 from tests.support.fakes.control_server import ControlServer
 from tests.support.hosts.ports import free_remote_api

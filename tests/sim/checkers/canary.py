@@ -6,7 +6,7 @@ from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.workloads.canary import with_stable_spec
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from tests.sim.promise import Broken, Checker

@@ -6,7 +6,7 @@ import re
 
 from swarmbus.kit.model.objects import Service, SpecVersion
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from tests.sim.promise import Broken, Checker
 from tests.sim.reference import Commit

@@ -10,7 +10,7 @@ from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Secret, Service, SpecVersion
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import StoreState
 from tests.sim.checkers.promotions import get_code

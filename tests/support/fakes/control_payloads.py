@@ -11,7 +11,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_conf
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
-from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, Problem
+from swarmbus.kit.errors import AlreadyExists, Dependents, Details, InvalidArgument, NotFound, Problem
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ConfigId, SecretId
@@ -152,4 +152,6 @@ def _without_data(secret: Secret) -> Secret:
 
 def _in_use_error(noun: str) -> InvalidArgument:
     """Return the dispatcher's error for an object that a service uses."""
-    return InvalidArgument.of((Problem(path=noun, reason="is used by service web", hint="remove it from them first"),))
+    problem = Problem(path=noun, reason="is used by service web", hint="remove it from them first")
+    dependents = Dependents(target_type=noun, target="", noun="service", names="web")
+    return InvalidArgument(str(problem), Details(problems=(problem,), dependents=dependents))

@@ -49,7 +49,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WAIT
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.legacy_text import PENDING
+from swarmbus.kit.model.status.status_text import PENDING
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES
 from swarmbus.web.core.activity_feed import ActivityFeed

@@ -10,8 +10,8 @@ import pytest
 from swarmbus.agent.core.volume_locks import ContainerMount, ForeignContainer, find_foreign_container
 from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 
 DATA = "/docker/volumes/data/_data"

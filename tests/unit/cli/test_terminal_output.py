@@ -16,8 +16,8 @@ from swarmbus.features.releases.cli import history
 from swarmbus.features.releases.workflows.planning.plan import IMAGE, format_short_difference, format_whole_difference
 from swarmbus.kit.bus.call_types import Caller
 from swarmbus.kit.bus.peer_accounts import describe_account
+from swarmbus.kit.model.actors import format_actor, split_actor
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.status.legacy_text import format_actor, split_actor
 from swarmbus.kit.model.status.short_references import shorten_references
 from swarmbus.spec.field_differences import FieldDifference
 from swarmbus.web.core.dashboard_state import shorten_state_messages

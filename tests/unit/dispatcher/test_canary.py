@@ -47,7 +47,8 @@ from swarmbus.kit.model.states import (
     TaskState,
     UpdateState,
 )
-from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
+from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.syntax.scaling_syntax import parse_canary_steps
 from swarmbus.kit.model.workloads.canary import count_canary_tasks, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import with_autoscale

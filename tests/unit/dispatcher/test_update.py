@@ -39,8 +39,8 @@ from swarmbus.kit.model.states import (
     UpdateOrder,
     UpdateState,
 )
-from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.state.transaction import Action, build_update_op, create
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 

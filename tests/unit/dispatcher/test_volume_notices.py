@@ -32,7 +32,7 @@ def test_pinning_notice_is_shown_only_on_service_creation() -> None:
     swarm = MemorySwarm(3)
     spec = with_volume()
     assert notices_for(swarm, spec) == (
-        "db is pinned to its volume data: if that node is unavailable, db waits for it. For a cache, set volume-keep=no"
+        "db is pinned to its volume data: if that node is unavailable, db waits for it. For a cache, set volume-pin=no"
         " on the mount",
     )
     swarm.create_service(spec)

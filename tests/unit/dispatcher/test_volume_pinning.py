@@ -24,7 +24,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, MountType, NodeState, RestartCondition, TaskState, UpdateOrder
-from swarmbus.kit.model.status.legacy_text import get_update_reason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.storage.local_volumes import DOCKER, PIN_LABEL, HeldVolume, VolumeKey
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import ConflictReason, TxConflict, TxResult, build_remove_op

@@ -12,21 +12,18 @@ import pytest
 from msgspec.structs import replace
 
 import swarmbus
-from swarmbus.kit.errors import DeadlineExceeded, Details, ErrorReason, FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import (
-    format_reason,
+from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason, describe_reason
+from swarmbus.kit.model.status.status_reasons import (
     get_node_reason,
     get_status_reason,
     get_task_reason,
     get_update_reason,
-    has_error_reason,
-    parse_restore_test_failure,
-    with_update_reason,
 )
-from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason, describe_reason
+from swarmbus.kit.model.status.status_text import format_reason, with_update_reason
+from swarmbus.kit.model.storage.backup_messages import parse_restore_test_failure
 
 TASK = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1)
 TASK_FAILED = UpdateReason(code=ReasonCode.TASK_FAILED, task_id="t1", task_name="web.1 on n2", detail="exit code 3")
@@ -190,12 +187,3 @@ def test_code_that_rewrites_status_text_clears_stored_reason() -> None:
 def test_restore_test_result_is_parsed() -> None:
     assert parse_restore_test_failure("2026-01-02: bad: no data") == "2026-01-02: no data"
     assert not parse_restore_test_failure("2026-01-02: good")
-
-
-def test_error_reason_falls_back_to_message_of_earlier_release() -> None:
-    timed_out, duplicate = ErrorReason.TIMED_OUT, ErrorReason.DUPLICATE_IDENTITY
-    assert has_error_reason(DeadlineExceeded("reworded", Details(reason=timed_out)), timed_out)
-    assert has_error_reason(DeadlineExceeded("control.why took too long"), timed_out)
-    assert not has_error_reason(DeadlineExceeded("control.why took too long", Details(reason="later")), timed_out)
-    assert not has_error_reason(DeadlineExceeded("the command took too long"), timed_out)
-    assert has_error_reason(FailedPrecondition("two machines have the identity of this node, and"), duplicate)

@@ -134,7 +134,7 @@ SAFE_VARIABLE_PATTERNS = {
     "kit/model/syntax/image_names.py": "inserts a constant",
     "kit/model/syntax/lazy_pattern.py": "compiles its callers' patterns, and this test checks those calls",
     "kit/model/security/credential_text.py": "iterates over a table of constant patterns",
-    "kit/model/status/legacy_text.py": "compiles a table of constant formats",
+    "kit/model/previous_release/status_parsing.py": "compiles a table of constant formats",
     "kit/runtime/line_pattern.py": "compiles a user's pattern only in the client, to validate it",
     "kit/runtime/line_pattern_worker.py": "runs in a child process with a CPU time limit",
     "features/applications/core/log_errors.py": "inserts an escaped name or port between fixed classes",

@@ -27,7 +27,7 @@ from swarmbus.kit.model.specs import Annotations, NodeSpec, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.legacy_text import PENDING
+from swarmbus.kit.model.status.status_text import PENDING
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import RUNS_MAX, build_dashboard_state
 from swarmbus.web.core.storage_view import StorageObjects

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,
+    Dependents,
+    Details,
     FailedPrecondition,
     InvalidArgument,
     NotFound,
@@ -89,7 +91,10 @@ def test_api_version_is_parsed_from_path() -> None:
             "rpc error: code = InvalidArgument desc = port '80' is already in use by service 'a', which has it",
         ),
         (
-            FailedPrecondition("network 'n' is used by: a, b"),
+            FailedPrecondition(
+                "network 'n' is used by: a, b",
+                Details(dependents=Dependents(target_type="network", target="n", noun="services", names="a, b")),
+            ),
             400,
             "rpc error: code = FailedPrecondition desc = network n is in use by service a, b",
         ),

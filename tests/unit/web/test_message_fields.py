@@ -19,12 +19,10 @@ from swarmbus.web.core.issues import format_issues
         (swarmctl("stack rollback --to", "2", "shop"), "shop"),
         (suggest_rollback("shop", is_app=True), "shop"),
         (suggest_rollback("shop", is_app=True, to=2), "shop"),
-        (suggest("run `swarmctl stack rollback shop`"), "shop"),
-        (suggest("run `swarmctl stack rollback other`"), ""),
         (suggest("the service suggests: `swarmctl stack rollback shop`"), ""),
     ],
 )
-def test_rollback_link_follows_remedy_of_any_leader(remedy: Remedy, stack: str) -> None:
+def test_rollback_link_follows_commands_of_remedy(remedy: Remedy, stack: str) -> None:
     issue = Issue(kind="update", id="a", name="shop_web", severity="warn", text="failed", stack="shop", **remedy.fields)
     (row,) = format_issues([issue], {"services": [], "nodes": [], "volumes": []})
     assert row["rollback_stack"] == stack

@@ -64,8 +64,8 @@ from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.kit.runtime.host.local_address import LOOPBACK

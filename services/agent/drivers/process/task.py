@@ -74,8 +74,8 @@ from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType, PublishMode
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.workloads.build_tasks import is_root_build
 from swarmbus.kit.model.workloads.confinement import is_confined

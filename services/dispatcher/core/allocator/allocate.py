@@ -54,8 +54,8 @@ from swarmbus.kit.model.objects import (
     Task,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 

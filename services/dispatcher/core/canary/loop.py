@@ -44,16 +44,16 @@ from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import BalanceAlgorithm, FailureAction, NodeState, Protocol, UpdateState
-from swarmbus.kit.model.status.legacy_text import (
+from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_text import (
     CANARY_FAILED,
     NO_EVIDENCE,
     NOT_COMPARED,
     format_update_failure,
-    get_update_reason,
     strip_numbers_from_message,
     with_update_reason,
 )
-from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.workloads.canary import (
     get_canary_step,
 )

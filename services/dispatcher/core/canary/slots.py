@@ -31,10 +31,8 @@ from swarmbus.dispatcher.core.tasks.replacement import plan_task_replacement
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.model.status.legacy_text import (
-    get_status_reason,
-)
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.workloads.canary import (
     count_canary_tasks,
     find_canary_versions,

@@ -12,8 +12,9 @@ from swarmbus.dispatcher.core.versions.canary_transitions import describe_limite
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.status.remedy import Remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 

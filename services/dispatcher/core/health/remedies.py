@@ -14,10 +14,10 @@ from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.stored_logins import format_login_command
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.rejection_remedies import suggest_rejection_fix
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_migration

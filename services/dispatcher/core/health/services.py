@@ -60,9 +60,9 @@ from swarmbus.kit.model.paused_activities import is_rehearsal
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.status.remedy import Placeholder, get_remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.constraints import HELD, parse_constraints

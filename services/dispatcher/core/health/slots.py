@@ -84,10 +84,10 @@ from swarmbus.kit.model.status.health_summary import (
     latest_errors_by_slot,
     should_task_run,
 )
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, has_exited_as_planned
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 

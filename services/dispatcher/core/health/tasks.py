@@ -34,11 +34,11 @@ from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import DependencyCondition, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.issues import Issue, as_final
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, is_engine_down
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.time_format import format_age
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import (

@@ -39,7 +39,6 @@ from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import WARN, format_update_message
 from swarmbus.kit.model.status.issues import as_final
-from swarmbus.kit.model.status.legacy_text import get_update_reason, is_paused_without_evidence
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import (
     NO_REMEDY,
@@ -50,6 +49,8 @@ from swarmbus.kit.model.status.remedy import (
     suggest,
     swarmctl,
 )
+from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
 

@@ -36,7 +36,7 @@ from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts
 from swarmbus.kit.model.workloads.writers import identify_data, locate_database, map_written_data
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -122,8 +122,7 @@ def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service 
         noun = "volume" if len(auto_pinned) == 1 else "volumes"
         yield (
             f"{name} is pinned to its {noun} {format_name_list(auto_pinned)}: if that node is unavailable, {name} waits for it. "
-            # Use the old option name, which clients of every release understand.
-            "For a cache, set volume-keep=no on the mount"
+            f"For a cache, set {NO_PIN_OPTION} on the mount"
         )
     yield from _unmet_constraint_notices(view, spec, service_id)
 

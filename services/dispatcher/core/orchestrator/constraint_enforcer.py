@@ -32,9 +32,9 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.specs import GenericResource, Resources
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.node_conditions import NodeCondition, find_blocking_condition
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import ObjectChangeEvent

@@ -82,8 +82,9 @@ from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.rollback_data import describe_data_change
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason, strip_numbers_from_message, with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_text import strip_numbers_from_message, with_update_reason
 from swarmbus.kit.model.storage.volumes import AccessSharing
 from swarmbus.kit.model.workloads.canary import is_update_held
 from swarmbus.kit.model.workloads.completion import Completion, get_completion

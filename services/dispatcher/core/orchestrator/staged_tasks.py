@@ -33,8 +33,8 @@ from swarmbus.dispatcher.core.tasks.lifecycle import is_staged, stop_task, with_
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.workloads.writers import map_written_data
 
 

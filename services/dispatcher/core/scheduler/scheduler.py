@@ -41,8 +41,8 @@ from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Cluster, Node, SpecVersion, Task, Volume
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_shutdown_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_shutdown_reason
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 

@@ -6,8 +6,9 @@ The phrase appears in the status of failed updates, in ``swarmctl why``, and in 
 from __future__ import annotations
 
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.model.status.legacy_text import get_status_reason, has_exit_code
 from swarmbus.kit.model.status.reasons import describe_reason
+from swarmbus.kit.model.status.status_reasons import get_status_reason
+from swarmbus.kit.model.status.status_text import has_exit_code
 from swarmbus.kit.state.view import StoreView
 
 

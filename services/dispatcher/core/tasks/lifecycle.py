@@ -23,8 +23,8 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import DriverConfig, Global, GlobalJob, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
-from swarmbus.kit.model.status.legacy_text import get_shutdown_reason, get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_shutdown_reason, get_status_reason
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.restarts import restart_delay as restart_delay
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON as IDLE_REASON

@@ -18,8 +18,8 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, Protocol, PublishMode, TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import NOT_COMPARED, is_paused_without_evidence, with_update_reason
 from swarmbus.kit.model.status.reasons import UpdateReason
+from swarmbus.kit.model.status.status_text import NOT_COMPARED, is_paused_without_evidence, with_update_reason
 from swarmbus.kit.model.workloads.canary import (
     can_abort_update,
     describe_canary_step,

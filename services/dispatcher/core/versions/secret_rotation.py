@@ -36,8 +36,9 @@ from swarmbus.kit.model.objects import Config, Object, Secret, Service, SpecVers
 from swarmbus.kit.model.security.secret_fingerprints import with_rejected_fingerprint
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
-from swarmbus.kit.model.status.legacy_text import format_update_failure, get_update_reason, with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
+from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_text import format_update_failure, with_update_reason
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held
 from swarmbus.kit.model.workloads.scaling import get_canary_status

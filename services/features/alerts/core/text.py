@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmbus.features.alerts.core.notifications import AlertNotification
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
-from swarmbus.kit.model.status.legacy_text import format_status_message
+from swarmbus.kit.model.status.status_text import format_status_message
 
 DETAILED_ISSUES_MAX = 10
 """Number of issues that one message describes in full. Any others are listed by name."""

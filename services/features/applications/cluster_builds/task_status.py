@@ -9,8 +9,8 @@ from swarmbus.features.applications.cluster_builds.messages import DURATION_S_MA
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.view import StoreView

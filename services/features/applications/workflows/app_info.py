@@ -22,7 +22,7 @@ from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.health_summary import BAD
-from swarmbus.kit.model.status.legacy_text import format_status_message
+from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.scaling import is_asleep

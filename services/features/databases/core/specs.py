@@ -64,10 +64,9 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.networking.network_rules import OVERLAY
-from swarmbus.kit.model.retained_objects import RETAINED_LABEL
+from swarmbus.kit.model.retained_objects import RETAINED_LABEL, format_retained_label
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, FailureAction, MountType
-from swarmbus.kit.model.status.legacy_text import format_retained_label
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_base_name
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.model.validation.validate import FILE_NAME_LENGTH_MAX

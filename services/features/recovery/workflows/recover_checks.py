@@ -27,9 +27,9 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.port_responses import GUESS_TIMEOUT_S, RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, has_tls_port, list_published_addresses
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import host_script, swarmctl
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.runtime.tasks import TaskOwner

@@ -15,7 +15,7 @@ from swarmbus.features.releases.core.commits import format_commit
 from swarmbus.features.releases.records import Release
 from swarmbus.features.releases.workflows.planning.change_text import describe_change, summarize_changes
 from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
-from swarmbus.kit.model.status.legacy_text import format_actor
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.syntax.value_parsing import parse_int

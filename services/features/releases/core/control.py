@@ -72,12 +72,12 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.model.actors import split_actor
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Object, Resource, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.status.legacy_text import split_actor
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create

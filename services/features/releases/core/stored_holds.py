@@ -18,8 +18,8 @@ from swarmbus.features.releases.records import ReleaseRecord, ReleaseStatus, dec
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.states import FailureAction, UpdateState
-from swarmbus.kit.model.status.legacy_text import CHECK_FAILED, with_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
+from swarmbus.kit.model.status.status_text import CHECK_FAILED, with_update_reason
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, build_update_op

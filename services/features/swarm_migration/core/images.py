@@ -19,8 +19,8 @@ from swarmbus.kit.model.security.registry_logins import get_login, get_login_hos
 from swarmbus.kit.model.security.stored_logins import RegistryLogin, get_image_registry
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.image_names import without_digest
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 

@@ -13,8 +13,8 @@ from typing import NamedTuple, Protocol
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Task, UpdateStatus
 from swarmbus.kit.model.states import TaskState, UpdateState
-from swarmbus.kit.model.status.legacy_text import get_status_reason, get_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason, describe_update_failure
+from swarmbus.kit.model.status.status_reasons import get_status_reason, get_update_reason
 
 BAD, WARN, WAIT, GOOD, DONE = "bad", "warn", "wait", "good", "done"
 """The health levels, from worst to best: failing, needs attention, in progress, healthy, and finished."""

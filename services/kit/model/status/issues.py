@@ -20,8 +20,8 @@ from swarmbus.kit.deprecation import add_old_module_names, old_names
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, UpdateState
+from swarmbus.kit.model.status.finding_text import FINAL_PREFIX, parse_finding_task_name, parse_outcome, without_subject
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
-from swarmbus.kit.model.status.legacy_text import FINAL_PREFIX, parse_finding_task_name, parse_outcome, without_subject
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 

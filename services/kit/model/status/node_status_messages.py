@@ -7,8 +7,9 @@ serve.
 from __future__ import annotations
 
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.status.legacy_text import format_reason, get_node_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_node_reason
+from swarmbus.kit.model.status.status_text import format_reason
 
 RESTART_GRACE_S_MAX = 24 * 3600.0
 """Longest restart grace period that a node can request."""

@@ -1,6 +1,6 @@
 """The typed reasons of task, node, and update statuses, and their wording for users.
 
-Decisions use a reason's code and fields, and never its text. ``legacy_text.py`` returns the reason of a status. These
+Decisions use a reason's code and fields, and never its text. ``status_reasons.py`` returns the reason of a status. These
 types can be stored, so "Version compatibility" in docs/internals/development.md applies to them.
 """
 

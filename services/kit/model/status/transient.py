@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from swarmbus.kit import errors
-from swarmbus.kit.model.status.legacy_text import has_error_reason
 
 
 def is_transient(error: errors.SwarmError) -> bool:
@@ -11,7 +10,7 @@ def is_transient(error: errors.SwarmError) -> bool:
     return (
         isinstance(error, errors.Unavailable | errors.Cancelled)
         or bool(error.details.retry_ms)
-        or has_error_reason(error, errors.ErrorReason.TIMED_OUT)
+        or error.details.reason == errors.ErrorReason.TIMED_OUT
     )
 
 

@@ -5,8 +5,8 @@ The agent reports it as the task's error, which ``service ps`` and clients of ev
 
 from __future__ import annotations
 
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.value import Value
 
 

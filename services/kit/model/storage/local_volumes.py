@@ -26,6 +26,8 @@ from swarmbus.kit.model.value import Value
 
 PIN_LABEL = "swarmbus.keep"
 """The mount label that controls pinning: ``yes`` pins the volume, and ``no`` lets its tasks run on any node."""
+NO_PIN_OPTION = "volume-pin=no"
+"""The option in a volume notice. A caller with another syntax for mounts replaces it."""
 BACKGROUND_COPY_LABEL = "swarmbus.background-copy"
 """The container label of a backup that the leader maintains for as long as its volume is pinned."""
 NO_PIN_OPTION = "volume-pin=no"

@@ -9,7 +9,7 @@ from swarmbus.kit.model.ids import build_spec_version_id
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import get_status_reason
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.image_names import short_digest, split_image, without_digest
 
 

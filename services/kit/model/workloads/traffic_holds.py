@@ -5,8 +5,8 @@ from __future__ import annotations
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import UpdateState
-from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.value import Value
 
 

@@ -14,8 +14,8 @@ from swarmbus.dispatcher.core.scheduler.node_index import filters
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
-from swarmbus.kit.model.status.legacy_text import format_reason
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 NO_SUITABLE_NODE = format_reason(Reason(code=ReasonCode.NO_SUITABLE_NODE))

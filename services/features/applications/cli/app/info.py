@@ -17,7 +17,7 @@ from swarmbus.features.applications.cli.app_argument import add_app_argument, re
 from swarmbus.features.applications.workflows.app_info import AppInfo, fetch_app_info, list_apps
 from swarmbus.features.releases.interface.values import format_commit
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.status.legacy_text import format_actor
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 
 HEADER = ("NAME", "STATUS", "URL", "PROCESSES", "RELEASE", "COMMIT")

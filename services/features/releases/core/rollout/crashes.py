@@ -17,8 +17,8 @@ from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import SlotKey, get_slot_key
-from swarmbus.kit.model.status.legacy_text import get_status_reason
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.workloads.completion import (
     get_permitted_completion,
     is_server,

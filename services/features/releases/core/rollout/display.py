@@ -12,8 +12,8 @@ from swarmbus.features.releases.core.rollout.service import ServiceRelease
 from swarmbus.kit.convergence.verdicts import describe_interrupted_wait
 from swarmbus.kit.model.port_responses import PORT_HINT
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.legacy_text import is_about_canary
 from swarmbus.kit.model.status.progress import Progress, Stage
+from swarmbus.kit.model.status.status_text import is_about_canary
 
 UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""

@@ -53,9 +53,9 @@ from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_occurrence_count
 from swarmbus.kit.model.status.issues import describe_finding
-from swarmbus.kit.model.status.legacy_text import get_update_reason
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.workloads.completion import Completion, get_completion
 from swarmbus.kit.model.workloads.scaling import get_canary_status, is_asleep
 

@@ -24,11 +24,11 @@ from swarmbus.features.releases.workflows.stack.last_applied import (
     get_stored_fingerprint,
 )
 from swarmbus.kit.messages.control import ObjectEvents
+from swarmbus.kit.model.actors import name_actor_node
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.legacy_text import name_actor_node
 from swarmbus.kit.model.syntax.flatten import flatten_json, to_json_value
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.operations.context import Context

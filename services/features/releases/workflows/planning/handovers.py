@@ -13,7 +13,7 @@ from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.errors import FailedPrecondition, Unimplemented
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.legacy_text import parse_release_files, with_pin_option
+from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.workloads.writers import (
     find_database_conflict,
     is_long_running,
@@ -72,4 +72,8 @@ async def fetch_volume_notices(client: Client, steps: Sequence[ServiceStep]) -> 
     changed = (step.spec for step in steps if step.spec is not None and step.verb is not PlanAction.LEAVE)
     removed = tuple(step.name for step in steps if step.spec is None and step.old and map_written_data(step.old))
     found = await client.volumes.notices(*changed, removed=removed)
-    return [with_pin_option(each, "x-pin: false") for each in found]
+    return [each.replace(NO_PIN_OPTION, "x-pin: false") for each in found]
+
+
+def parse_release_files(source: str) -> str:
+    return source.partition(" at ")[0]

@@ -25,6 +25,7 @@ from swarmbus.features.releases.workflows.stack.last_applied import (
 )
 from swarmbus.features.releases.workflows.stack.versions import PROGRAM, build_version_labels, format_short_image
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.scaling_specs import CanaryStep, ScaleTarget
@@ -41,7 +42,6 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.health_summary import format_count
-from swarmbus.kit.model.status.legacy_text import format_actor
 from swarmbus.kit.model.syntax.flatten import flatten_json
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target

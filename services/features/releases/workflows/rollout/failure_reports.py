@@ -24,10 +24,11 @@ from swarmbus.kit.model.port_responses import PORT_HINT, Reach
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
-from swarmbus.kit.model.status.legacy_text import CANARY_FAILED, get_status_reason, get_update_reason
 from swarmbus.kit.model.status.progress import Stage
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason, describe_reason
 from swarmbus.kit.model.status.rejection_remedies import suggest_rejection_fix
+from swarmbus.kit.model.status.status_reasons import get_status_reason, get_update_reason
+from swarmbus.kit.model.status.status_text import CANARY_FAILED
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_server
 from swarmbus.kit.model.workloads.scaling import get_canary_status

@@ -1,0 +1,82 @@
+"""Formats and reads the messages in which backup and restore tasks report their results."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
+
+_BACKED_UP: Final = " is being backed up"
+_OTHER_BRANCH: Final = "the repository has another branch with data that this volume lacks, up to snapshot "
+_BRANCH_CHOICES: Final = "the backups have branches with different data: choose "
+_INCONSISTENT: Final = "the snapshot is not consistent"
+_DUMP: Final = compile_lazily(r", but it also has a dump in the file '(.+)'(?: \(for ([\w ]+)\))?")
+
+
+def format_inconsistency(databases: str, dump: str = "", tools: Sequence[str] = ()) -> str:
+    """Return a task's warning or error about a snapshot of live database files.
+
+    The text is stored in the task's status, because managers of 0.3.0 can't store a field for it. The functions
+    below read it.
+    """
+    text = f"{_INCONSISTENT}: it has the files of {databases}, which can be corrupt after a restore"
+    readers = f" (for {' and '.join(tools)})" if tools else ""
+    return f"{text}, but it also has a dump in the file {dump!r}{readers}" if dump else text
+
+
+def reports_inconsistency(message: str) -> bool:
+    return message.startswith(_INCONSISTENT)
+
+
+def reports_live_sqlite(message: str) -> bool:
+    return message.startswith(f"{_INCONSISTENT}: it has the files of a running SQLite database")
+
+
+def parse_dump_path(message: str) -> str:
+    """Return the path inside the volume of the dump that a task's message names, or an empty string."""
+    found = _DUMP.search(message) if reports_inconsistency(message) else None
+    return found[1] if found else ""
+
+
+def parse_dump_tools(message: str) -> list[str]:
+    """Return the programs that read the dump in a task's message: a decompressor, a database client, or both."""
+    found = _DUMP.search(message)
+    return found[2].split(" and ") if found and found[2] else []
+
+
+def format_branch_conflict(snapshot_id: str, time: str) -> str:
+    """Return a backup task's warning about the head of another open branch. A task's status has no field for it."""
+    return f"{_OTHER_BRANCH}{snapshot_id} of {time}"
+
+
+def parse_conflicting_snapshot(message: str) -> str:
+    """Return the snapshot ID from a warning about another branch, or an empty string."""
+    found = re.match(r"[0-9a-f]+\b", message.rpartition(_OTHER_BRANCH)[2]) if _OTHER_BRANCH in message else None
+    return found[0] if found else ""
+
+
+def format_branch_choices(choices: Iterable[str]) -> str:
+    """Return the error of a restore task whose selection is ambiguous."""
+    return _BRANCH_CHOICES + " or ".join(choices)
+
+
+def reports_branch_choices(message: str) -> bool:
+    return message.startswith(_BRANCH_CHOICES)
+
+
+def format_backup_reason(volume: str) -> str:
+    """Return the ``Task.reason`` of a task that stops for a backup."""
+    return f"volume {volume}{_BACKED_UP}"
+
+
+def was_stopped_for_backup(task: Task) -> bool:
+    return task.reason.endswith(_BACKED_UP)
+
+
+def parse_restore_test_failure(result: str) -> str:
+    """Return the time and cause from a restore test's recorded result, or an empty string unless the test failed."""
+    tested_at, is_bad, cause = result.partition(": bad: ")
+    return f"{tested_at}: {cause}" if is_bad else ""
