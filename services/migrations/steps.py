@@ -20,3 +20,11 @@ class DiskStep(NamedTuple):
 
 
 STEPS: Final[tuple[StoreStep | DiskStep, ...]] = ()
+
+
+def upgrade_object(stored: Object, done: int = 0) -> Object:
+    """Apply the store steps after the first ``done`` steps. Return the object itself if none changes it."""
+    for step in STEPS[done:]:
+        if isinstance(step, StoreStep):
+            stored = step.upgrade(stored)
+    return stored

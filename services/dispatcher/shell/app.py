@@ -44,6 +44,7 @@ from swarmbus.dispatcher.shell.failure_monitor import FailureMonitor
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.metrics import StoreMetrics
 from swarmbus.dispatcher.shell.metrics_history import HistoryKeeper
+from swarmbus.dispatcher.shell.migration import StoreMigration
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
 from swarmbus.dispatcher.shell.stored_operations import OperationRunner
@@ -144,6 +145,8 @@ class DispatcherApp:
         table = InputLimitingMethodTable(self._clock, trusted=True)
         requests = RequestProcessor(table, self._runtime, self._store, self._replica.state, self._reads, self)
         ControlApi(requests, self._watches).serve()
+        self._migration = StoreMigration(requests)
+        self._controllers.append(self._migration)
         self._start_features(requests)
         requests.list(metrics_history.METRICS, self._history.query)
         requests.list(task_reports.TASK_REPORTS, self._query_task_reports)
@@ -402,6 +405,7 @@ class DispatcherApp:
 
     async def _run_term(self) -> None:
         self._clock.start_term()
+        await self._migration.convert()
         # Hold the state lock while loading, so that no store change is missed between loading the state and subscribing
         # to changes.
         async with self._replica.state_lock:

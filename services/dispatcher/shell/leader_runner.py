@@ -119,10 +119,7 @@ class LeaderRunner(Controller, ABC, Generic[EventT]):
 
     def _check_can_run(self) -> None:
         """Raise Unimplemented if the command must run the work itself."""
-        leader = self._requests.leader
-        if leader.raft is not None and any(each.is_outdated for each in leader.raft.members):
-            raise Unimplemented(f"a manager runs an earlier version, which could not continue the {self._noun}")
-        if leader.safe_mode() is not None:
+        if self._requests.leader.safe_mode() is not None:
             raise Unimplemented(f"the leader is in safe mode, and runs no {self._noun}s")
 
     def _get_log(self, record_id: ResourceId) -> EventLog[EventT]:

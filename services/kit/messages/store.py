@@ -112,7 +112,7 @@ class Member(Value, frozen=True, kw_only=True):
     Such a manager can't vote until it catches up.
     """
     is_outdated: bool = False
-    """Whether the manager runs an earlier version, which can't store everything that this member can."""
+    """Whether the manager can't store everything that this member can, as with 0.5.0 and ``Cluster.migrated``."""
 
     @property
     def peer(self) -> ManagerPeer:

@@ -448,6 +448,8 @@ class Cluster(Value, frozen=True, kw_only=True):
     They aren't part of the spec, because a client from a release without quotas would drop them when it updates the
     spec.
     """
+    migrated: int = 0
+    """The number of the last step in ``migrations/steps.py`` that the store has completed. Backups omit it."""
 
 
 class Secret(Named, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service
 from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
+from swarmbus.migrations.steps import upgrade_object
 
 
 class BackupContent(Struct, frozen=True, kw_only=True):
@@ -20,6 +21,7 @@ class BackupContent(Struct, frozen=True, kw_only=True):
     at: float
     parts: tuple[BackupItem, ...]
     objects: tuple[Object, ...]
+    """The objects of all parts, in the current format."""
 
     @property
     def object_counts_by_type(self) -> dict[str, int]:
@@ -38,7 +40,7 @@ def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
     if len(stored) != first.total or any(part.version != first.version for part in parts):
         raise FailedPrecondition(f"the backup has {len(stored)} of {first.total} objects, or mixes several versions")
     try:
-        objects = tuple(decode_object(Table(each.table), each.object) for each in stored)
+        objects = tuple(upgrade_object(decode_object(Table(each.table), each.object)) for each in stored)
     except (ValueError, msgspec.MsgspecError) as error:
         raise FailedPrecondition(f"the backup contains an invalid cluster object: {error}") from None
     content = BackupContent(

@@ -147,10 +147,10 @@ def test_build_expires_and_is_not_restored() -> None:
     assert all(map(belongs_to_command, (service, *state.networks.values())))
 
 
-def test_build_is_unsupported_while_manager_is_outdated() -> None:
+def test_build_starts_while_manager_is_outdated() -> None:
     builds = Builds()
-    builds.leader.raft = SimpleNamespace(members=[SimpleNamespace(is_outdated=True)])
-    assert "earlier version" in builds.start(ADMIN).unsupported
+    builds.leader.raft = SimpleNamespace(members=[SimpleNamespace(is_outdated=True, ports=())])
+    assert builds.start(ADMIN).node_name == "n1"
 
 
 def test_build_counts_against_quota() -> None:

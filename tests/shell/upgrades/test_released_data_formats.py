@@ -15,6 +15,7 @@ import pytest
 
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
+from swarmbus.dispatcher.shell.migration import plan_migration
 from swarmbus.features.alerts.records import AlertFormat, decode_alert
 from swarmbus.features.applications.git.follow.records import list_follows
 from swarmbus.features.databases.core.archive_manifest import decode_manifest
@@ -24,13 +25,15 @@ from swarmbus.features.recovery.kit_file import read_kit
 from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.objects import BUILD_KIND
 from swarmbus.features.releases.records import decode_releases
-from swarmbus.kit.model.objects import Config, Network, Secret, Service
+from swarmbus.kit.model.objects import Config, Meta, Network, Secret, Service
 from swarmbus.kit.model.security.sign_ins import decode_sign_ins
 from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth
 from swarmbus.kit.model.stored_operations import OperationState, decode_operations
 from swarmbus.kit.model.workloads.app_variables import RecordEntries
 from swarmbus.kit.model.workloads.setting_entries import parse_settings
-from swarmbus.kit.state.tables import TABLE_OF
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.tables import TABLE_OF, with_meta
+from swarmbus.kit.state.transaction import Transaction
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import decrypt_backup
 from swarmbus.raft.shell.inspection import RaftFileInspector
@@ -50,6 +53,7 @@ CONTENTS = {
     "c3de6fb2": ({Service: 1}, "127.0.0.1:18004", 0),
     "0.4.0": ({Service: 2, Secret: 2, Config: 1}, "127.0.0.1:28940", 0),
     "34a673b1": ({Service: 14, Secret: 6, Config: 2, Network: 3}, "127.0.0.1:18400", 0),
+    "b60dbb0e": ({Service: 14, Secret: 6, Config: 2, Network: 3}, "127.0.0.1:28100", 0),
     "0.5.0": ({Service: 7, Secret: 9, Config: 1, Network: 2}, "10.77.0.1:4242", 0),
 }
 """The objects, the manager's address, and the number of native tasks in each sample."""
@@ -63,17 +67,27 @@ def extract_state_directory(sample: Path, tmp_path: Path) -> Path:
     return directory
 
 
+def migrate_store(inspection: RaftFileInspector) -> StoreState:
+    """Return the store as a new leader leaves it."""
+    store = inspection.replay_log(inspection.log.entries.last_index).state
+    for number, ops in enumerate(plan_migration(store), 1):
+        result, _ = store.apply(Transaction(client="migration", sequence=number, at=1.0, ops=tuple(ops)))
+        assert result.conflict is None
+    assert not plan_migration(store)
+    return store
+
+
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.name)
 def test_released_state_directory_and_backup_load_with_same_objects(sample: Path, tmp_path: Path) -> None:
     directory = extract_state_directory(sample, tmp_path)
     objects, address, task_count = CONTENTS[sample.name]
     inspection = RaftFileInspector(directory)
-    store = inspection.replay_log(inspection.log.entries.last_index).state
+    store = migrate_store(inspection)
     assert inspection.torn_bytes == 0
     content = assemble_backup_content(decrypt_backup((sample / "swarm.backup").read_bytes(), PASSPHRASE))
-    saved = {obj.id: obj for obj in content.objects if isinstance(obj, USER_OBJECT_TYPES)}
+    saved = {obj.id: with_meta(obj, Meta()) for obj in content.objects if isinstance(obj, USER_OBJECT_TYPES)}
     assert Counter(map(type, saved.values())) == objects
-    assert {key: store.get(TABLE_OF[type(obj)], key) for key, obj in saved.items()} == saved
+    assert {key: with_meta(store.get(TABLE_OF[type(obj)], key), Meta()) for key, obj in saved.items()} == saved
     assert [manager.addr for manager in load_managers(directory / "state.json")] == [address]
     tasks = list((directory / "worker" / "tasks").glob("*/spec.json"))
     assert len(tasks) == len([spec_from_json(parse_json_object(task.read_text())) for task in tasks]) == task_count
@@ -92,7 +106,7 @@ def test_released_state_has_readable_releases_sign_ins_and_registry_login(
 ) -> None:
     """These records are payloads, so the store would load even if their formats had changed."""
     inspection = RaftFileInspector(extract_state_directory(ROOT / "tests" / "samples" / sample, tmp_path))
-    store = inspection.replay_log(inspection.log.entries.last_index).state
+    store = migrate_store(inspection)
     resources = list(store.resources.values())
     assert [record.release.number for record in decode_releases(resources)] == releases
     assert [(len(each.links), len(each.sessions)) for each in map(decode_sign_ins, resources) if each] == sign_ins
@@ -104,7 +118,7 @@ def test_released_state_has_readable_releases_sign_ins_and_registry_login(
 def test_released_state_has_readable_application_database_and_recovery_records(tmp_path: Path) -> None:
     sample = ROOT / "tests/samples/0.5.0"
     inspection = RaftFileInspector(directory := extract_state_directory(sample, tmp_path))
-    store = inspection.replay_log(inspection.log.entries.last_index).state
+    store = migrate_store(inspection)
     resources = list(store.resources.values())
 
     assert [record.release.number for record in decode_releases(resources)] == [1, 2, 3, 4, 5]

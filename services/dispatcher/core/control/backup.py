@@ -95,6 +95,7 @@ from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
+from swarmbus.migrations.steps import upgrade_object
 
 _WITH_SERVICE = frozenset({Table.SPEC, Table.SERVICE, Table.TASK})
 _RESTORED_LAST = frozenset({Table.NODE, Table.CLUSTER})
@@ -210,7 +211,7 @@ def plan_backup_restore(
     ``RestoreRequest`` describes the options. Raises InvalidArgument if an item is not a valid store object.
     """
     restore = _PartRestore(state, at, has_local_volumes=has_local_volumes, is_recovery=is_recovery)
-    written = sum(restore.add(_decode_stored_object(each)) for each in stored)
+    written = sum(restore.add(upgrade_object(_decode_stored_object(each))) for each in stored)
     ops = (
         create(obj) if (old := state.get(*key)) is None else build_update_op(obj, base=old.meta.version)
         for key, obj in restore.objects.items()

@@ -98,8 +98,6 @@ class BuildCoordinator(Controller):
 
     async def _start(self, context: Context, request: messages.StartBuildRequest) -> BuildStatus:
         key, leader = await self._identify(context, request.ticket), self._requests.leader
-        if leader.raft is not None and any(each.is_outdated for each in leader.raft.members):
-            return BuildStatus(unsupported="a manager runs an earlier version")
         if leader.safe_mode() is not None:
             return BuildStatus(unsupported="the leader is in safe mode", is_temporary=True)
         try:

@@ -1,0 +1,87 @@
+"""Applies the pending store steps of ``swarmbus.migrations`` on the leader.
+
+A new leader converts the store before its term opens, even if other managers have 0.5.0, which can read the result.
+It records the last step later, because 0.5.0 can't store that number, and so can't return as a manager afterward.
+
+Invariants:
+
+- A service and its templates change in one transaction, so no leader finds its tasks outdated.
+- A failed write delays only the migration, and not the term.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.base.object_lookup import find_cluster
+from swarmbus.dispatcher.shell.controller_part import Controller
+from swarmbus.dispatcher.shell.requests import RequestProcessor
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.objects import SpecVersion
+from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Op, build_update_op
+from swarmbus.migrations import steps
+
+CHECK_S: Final = 60.0
+CHECKS_BEFORE_RECORD: Final = 10
+"""The number of consecutive checks without a manager on 0.5.0. Until then, a failed upgrade can be undone."""
+CONCURRENT_WRITES_MAX: Final = 200
+
+
+class StoreMigration(Controller):
+    def __init__(self, requests: RequestProcessor) -> None:
+        self._requests = requests
+        self._log = Log("migration")
+        self._is_converted = False
+
+    async def convert(self) -> None:
+        """Apply the pending steps to all objects."""
+        self._is_converted = await self._write(plan_migration(self._requests.state))
+
+    async def run_as_leader(self) -> None:
+        state, checks = self._requests.state, 0
+        while find_cluster(state, "").migrated < len(steps.STEPS):
+            await asyncio.sleep(CHECK_S)
+            raft = self._requests.leader.raft
+            checks = 0 if raft is None or any(each.is_outdated for each in raft.members) else checks + 1
+            is_due = checks >= CHECKS_BEFORE_RECORD
+            if is_due or not self._is_converted:
+                await self.convert()
+            if is_due and self._is_converted:
+                await self._write([[build_update_op(replace(find_cluster(state, ""), migrated=len(steps.STEPS)))]])
+
+    async def _write(self, transactions: list[list[Op]]) -> bool:
+        """Return whether all transactions were stored. One that is rejected doesn't hold back the others."""
+        results: list[bool] = []
+        for start in range(0, len(transactions), CONCURRENT_WRITES_MAX):
+            batch = await asyncio.gather(*map(self._commit, transactions[start : start + CONCURRENT_WRITES_MAX]))
+            results += batch
+            if not any(batch):  # The store may be unavailable, and then each batch would wait for a timeout.
+                break
+        return all(results)
+
+    async def _commit(self, ops: list[Op]) -> bool:
+        try:
+            if await self._requests.commit(ops, "migration"):
+                return True
+            cause = "the store rejected the write"
+        except SwarmError as error:
+            cause = str(error)
+        self._log.warning("cannot migrate an object; retrying later", table=ops[0].table, id=ops[0].id, cause=cause)
+        return False
+
+
+def plan_migration(state: StoreState) -> list[list[Op]]:
+    """Return the transactions that convert the store."""
+    done = find_cluster(state, "").migrated
+    transactions: dict[str, list[Op]] = defaultdict(list)
+    for _, objects in state.take_snapshot().tables if done < len(steps.STEPS) else ():
+        for old in objects:
+            if (new := steps.upgrade_object(old, done)) is not old:
+                transactions[old.service_id if isinstance(old, SpecVersion) else old.id].append(build_update_op(new))
+    return list(transactions.values())
