@@ -1,4 +1,4 @@
-"""Measures the deployment time, memory, and disk space of examples/todo on one root node, compared with 0.4.0.
+"""Measures the deployment time, memory, and disk space of examples/todo on one root node, compared with a release.
 
     python -m tests.bench.small_application [--current-only] [--baseline COMMIT] [--settle SECONDS]
 
@@ -30,7 +30,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.packages.uv import find_uv
 from tests.support.hosts.netns import BridgedHosts
 from tests.support.nodes.database_cluster import DatabaseCluster, missing
-from tests.support.nodes.installed_nodes import export_previous_release
+from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release
 from tests.support.nodes.swarm import Swarm, clean_environment, processes_of
 from tests.support.oracles.resource_usage import measure_directories, measure_processes
 from tests.support.paths import ROOT
@@ -38,7 +38,6 @@ from tests.support.third_party.language_runtimes import MISSING, build_offline_e
 from tests.support.third_party.python_trees import INTERPRETER, NATIVE_ARCH, full_version
 from tests.support.waiting import wait_until
 
-BASELINE = "34a673b1"
 SETTLE_S = 30.0
 LISTED_BYTES_MIN = 5e6
 _IS_DATABASE_HELPER = re.compile(r"\S*python\S* .*(?:databases[./]programs|barman)").match
@@ -168,7 +167,7 @@ def measure(title: str, source: Path, settle_s: float) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--current-only", action="store_true", help="measure only the working tree")
-    parser.add_argument("--baseline", default=BASELINE, metavar="COMMIT")
+    parser.add_argument("--baseline", default=PREVIOUS_COMMIT, metavar="COMMIT")
     parser.add_argument("--settle", type=float, default=SETTLE_S, metavar="SECONDS")
     flags = parser.parse_args()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -22,7 +22,7 @@ MEMBERS = {
     "tests/shell/gateway/test_lost_replies.py": "ci",
     "tests/property/test_fleet_optimum.py::test_spread_placement_matches_minimum_cost_flow_solver_in_100k_cases": "rest",
     "tests/process/permissions/test_operator_images.py": "ci",
-    "tests/process/upgrades/test_cgroup_repair.py": "servers",
+    "tests/process/provisioning/test_rented_servers.py": "servers",
     "tests/process/scaling/test_scaling_cluster.py": "rest",
     "tests/process/data_plane/test_http2_cluster.py": "rest",
 }

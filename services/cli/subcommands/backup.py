@@ -25,9 +25,14 @@ from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.text_files import format_secret_path, read_text
 from swarmbus.kit.state.tables import Table, get_unique_name
 from swarmbus.operations.cluster_backup.content import BackupContent, assemble_backup_content
-from swarmbus.operations.cluster_backup.file import SALT_BYTES, decrypt_backup, encrypt_backup, read_backup
+from swarmbus.operations.cluster_backup.file import (
+    PASSPHRASE_VARIABLE,
+    SALT_BYTES,
+    decrypt_backup,
+    encrypt_backup,
+    read_backup,
+)
 
-PASSPHRASE_VARIABLE = "SWARMBUS_BACKUP_PASSPHRASE"
 BYTE_ORDER_MARK = "\ufeff"
 NAMES_MAX = 10
 PASSPHRASE_CHARS_MIN = 12

@@ -26,6 +26,7 @@ from swarmbus.kit.runtime.text_files import read_stream
 from swarmbus.kit.wire import codec
 
 FORMAT = "swarmbus-backup"
+PASSPHRASE_VARIABLE = "SWARMBUS_BACKUP_PASSPHRASE"
 SALT_BYTES = 16
 COST = 1 << 17
 """The scrypt cost for new files. Each passphrase guess takes 128 MiB of memory and a few tenths of a second."""

@@ -35,7 +35,7 @@ from swarmbus.operations.ssh.addresses import REMOTE_SOCKET, NodeLogin
 from swarmbus.operations.ssh.command import PYTHON_MIN
 from swarmbus.operations.ssh.known_nodes import clear_learned_managers, edit_known_nodes
 from swarmbus.operations.ssh.tunnel import open_tunnel
-from swarmbus.operations.upgrade import cgroup_repair, discovery, remote_upgrade
+from swarmbus.operations.upgrade import discovery, remote_upgrade
 
 READY_TIMEOUT_S = 60.0
 SITE_S = 20.0
@@ -46,7 +46,7 @@ _STATE_DIR = "SWARMBUS_STATE_DIR"
 _LISTEN = "SWARMBUS_LISTEN_REMOTE_API"
 _ADDRESSES = {_LISTEN, "SWARMBUS_ADVERTISE_REMOTE_API"}
 _PORT = 4242
-_REPAIR_SCRIPT = (remote_install, cgroup_repair, discovery, remote_upgrade, remote_repair)
+_REPAIR_SCRIPT = (remote_install, discovery, remote_upgrade, remote_repair)
 Report = Callable[[str], None]
 
 

@@ -38,9 +38,7 @@ STATE = "/var/lib/swarmbus"
 SETTINGS = Path("/etc/default/swarmbus")
 TOKEN = Path("/run/swarmbus-join.token")
 UNIT = "swarmbus.service"
-DROP_IN = Path(f"/etc/systemd/system/{UNIT}.d/delegate.conf")
-"""A file that version 0.3.0 wrote. With it, systemd 258 and later can't restart a node that has native processes."""
-NODE_RECORD = DROP_IN.with_name("swarmbus-node.conf")
+NODE_RECORD = Path(f"/etc/systemd/system/{UNIT}.d/swarmbus-node.conf")
 """The record that the unit has had a node, which the supervisor writes. The unit then never starts a new one."""
 LEFT_MARKER = "left-cluster"
 """The file in the state directory that prevents systemd from creating a cluster after ``supervisor leave``."""

@@ -19,7 +19,6 @@ from typing import Any
 
 from swarmbus.kit.runtime.host.apparmor import remove_profile
 from swarmbus.operations.provision.remote_install import (
-    DROP_IN,
     INSTALL_DIR,
     LEFT_MARKER,
     NODE_RECORD,
@@ -80,10 +79,10 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
             state / OPTIONS_FILE,
         ]
     if is_root():
-        paths += [DROP_IN, NODE_RECORD]
+        paths.append(NODE_RECORD)
     for path in (*paths, get_settings_file()):
         remove_path(path)
-    for directory in (state / "worker" / "volumes", state / "worker", Path("/run/swarmbus"), DROP_IN.parent):
+    for directory in (state / "worker" / "volumes", state / "worker", Path("/run/swarmbus"), NODE_RECORD.parent):
         with suppress(OSError):  # Keep a directory that isn't empty.
             directory.rmdir()
     kept, standby = remove_empty_state_dir(state), list_standby_services() if is_destroyed else ""

@@ -37,7 +37,7 @@ from swarmbus.operations.provision.system_packages import install_build_tools, r
 from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
 from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
 from swarmbus.operations.stored.progress import ProgressRecorder, record_progress
-from swarmbus.operations.upgrade import cgroup_repair, discovery, lease_services, remote_upgrade
+from swarmbus.operations.upgrade import discovery, lease_services, remote_upgrade
 from swarmbus.operations.upgrade.plan import (
     RunningNode,
     TargetRelease,
@@ -46,6 +46,7 @@ from swarmbus.operations.upgrade.plan import (
     has_rejoined,
     upgrade_sort_key,
 )
+from swarmbus.operations.upgrade.saved_state import save_cluster_state
 
 DISCOVERY_PARALLELISM = 16
 REJOIN_TIMEOUT_S = 120.0
@@ -79,6 +80,8 @@ async def discover_node_hosts(
 
 async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
     """Upgrade the nodes one at a time, and wait for each to rejoin. Stops with a SwarmError at the first failure."""
+    if any(node.role is Role.MANAGER and not fleet.is_node_upgraded(node) for node in fleet.nodes):
+        await save_cluster_state(context)
     selected = {node.id for node in fleet.nodes}
     has_all = all(node.id in selected or node.status.archived for node in await context.client.nodes.list())
     command = host_command("swarmctl node upgrade", *(() if has_all else map(format_node_name, fleet.nodes)))
@@ -122,7 +125,7 @@ async def _upgrade_in_order(context: Context, fleet: NodeUpgrader, progress: Pro
 
 def create_upgrade_host(target: str) -> RemoteHost:
     """Return the host at an ssh target, or this host for an empty target, ready to run the steps of an upgrade."""
-    return RemoteHost(target, basics, cgroup_repair, discovery, remote_upgrade)
+    return RemoteHost(target, basics, discovery, remote_upgrade)
 
 
 def list_ssh_targets(node: Node, remembered: Mapping[NodeId, str], user: str) -> list[str]:

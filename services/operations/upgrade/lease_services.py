@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
@@ -25,7 +25,7 @@ async def find_holder_nodes(context: Context) -> frozenset[NodeId]:
     """Return the nodes that run a lease holder."""
     nodes: set[NodeId | None] = set()
     for service in await _list_services(context):
-        with suppress(NotFound, Unimplemented):  # A manager of an earlier release has no leases.
+        with suppress(NotFound):
             nodes.add((await context.client.services.lease(service.id)).holder_node_id)
     return frozenset(filter(None, nodes))
 

@@ -19,7 +19,7 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     python: str
     state_dir: str
     pid: int
-    """0 if the node has stopped in the middle of an upgrade, or systemd can't restart it."""
+    """0 if the node has stopped in the middle of an upgrade."""
     owner: tuple[int, int]
     """The user and group IDs of the node's processes."""
     unit: str
@@ -31,7 +31,7 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     release: str
     """The digest of the installed release."""
     runs: str
-    """The digest of the release that the node was started with, or empty if an older release doesn't record it."""
+    """The digest of the release that the node was started with, or empty if that is unknown."""
     system: TargetPlatform
     held: frozenset[str] = frozenset()
     """The dependencies, of those that the client queried, that the host already has with identical contents."""

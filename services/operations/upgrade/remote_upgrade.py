@@ -39,6 +39,7 @@ from swarmbus.operations.provision.remote_install import (
     find_last_exit_reason,
     get_last_error_line,
     get_link_dir,
+    get_state_dir,
     handle_stdin_request,
     has_systemd,
     install_sandbox_profile,
@@ -51,7 +52,6 @@ from swarmbus.operations.provision.remote_install import (
     write_missing_programs,
 )
 from swarmbus.operations.provision.remote_python import COPY, find_python_to_copy
-from swarmbus.operations.upgrade.cgroup_repair import find_unit_cgroup, read_unit_state_dir, repair_unit
 from swarmbus.operations.upgrade.discovery import (
     LocalNode,
     certificate_has_node_id,
@@ -101,15 +101,14 @@ def find_running_nodes(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def find_interrupted_node() -> LocalNode | None:
-    """Return the node of the systemd unit if an upgrade of it never finished, or if its cgroup prevents a restart.
+    """Return the node of the systemd unit if an upgrade of it never finished.
 
     The node may not be running, so its PID is 0. Only files that root controls are considered.
     """
     install_dir = Path(INSTALL_DIR)
     with suppress(OSError):
-        state = read_unit_state_dir()
-        is_blocked = has_systemd() and find_unit_cgroup(UNIT) is not None
-        paths = (install_dir, state) if is_blocked else (install_dir, state, sibling_path(install_dir, "old"))
+        state = get_state_dir({})
+        paths = (install_dir, state, sibling_path(install_dir, "old"))
         if not any(path.lstat().st_uid for path in paths) and has_systemd():
             certificate = (state / "certificates" / "swarm-node.crt").read_text(errors="replace")
             return LocalNode(str(install_dir / "bin" / "python3"), state, 0, [0, 0], certificate)
@@ -275,7 +274,6 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         discard(replaced)
 
     is_resumed = has_previous_release(node, old)
-    warning = repair_unit(node["unit"], Path(node["state_dir"])) if node["unit"] and not node["owner"][0] else ""
     if request["brings"]:
         modify_installation(install)
     profile = "" if node["owner"][0] else install_sandbox_profile()
@@ -290,11 +288,12 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         sys.exit(why)
     if old.exists():
         modify_installation(lambda: discard(old))
+    warning = ""
     with use_file_permissions_of(node["owner"][0]):
         if request["brings"] and node["kind"] == "environment" and find_python_to_copy(install_dir):
-            warning += "; cannot copy the host's Python, so a distribution upgrade may stop the node"
+            warning = "cannot copy the host's Python, so a distribution upgrade may stop the node"
     problem = run_as_user(node["owner"], node["python"], "-P", "-c", SANDBOX_CHECK).stdout.strip()
-    return {"warning": warning.lstrip("; "), "profile": profile, "problem": problem}
+    return {"warning": warning, "profile": profile, "problem": problem}
 
 
 def lock_installation(install_dir: Path) -> None:

@@ -14,14 +14,12 @@ import pytest
 from tests.support.fakes.registry import PASSWORD, USER, Registry, one_registry
 from tests.support.hosts.rented_servers import WORKSTATION, RentedServer, missing, rented_servers
 from tests.support.hosts.workstation import SETTLE_S, Workstation
-from tests.support.nodes.installed_nodes import export_previous_release
+from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.vm, pytest.mark.skipif(missing() != "", reason=missing()), pytest.mark.timeout(1500)]
 
-RELEASE_WITH_DROP_IN = "ff810a46"
-DROP_IN = "/etc/systemd/system/swarmbus.service.d/delegate.conf"
 SHOP_PORT = 8081
 COMPOSE = f"""
 services:
@@ -124,10 +122,10 @@ def uninstall(user: Workstation, server: RentedServer, flags: str = "") -> None:
     assert (leftovers := server.run(LEFTOVERS)) == "", leftovers
 
 
-def upgrade_from_release_with_drop_in(user: Workstation, server: RentedServer, previous: Path) -> None:
+def upgrade_from_previous_release(user: Workstation, server: RentedServer, previous: Path) -> None:
     user.release = previous
     user.swarmctl("init root@10.0.0.5")
-    server.run(f"test -e {DROP_IN} && mkdir /srv/site && echo old > /srv/site/version")
+    server.run("mkdir /srv/site && echo old > /srv/site/version")
     task = "python3 -m http.server --directory /srv/site {{.Task.Port}}"
     user.swarmctl(f"service create -q --name old -p {SHOP_PORT}:80 --limit-cpu 0.5 --driver process -- {task}")
     wait_until_served([server], {SHOP_PORT: "old"})
@@ -135,7 +133,6 @@ def upgrade_from_release_with_drop_in(user: Workstation, server: RentedServer, p
     user.release = ROOT
     with expect_same_tasks(server):
         user.swarmctl("node upgrade")
-    server.run(f"test ! -e {DROP_IN}")
     restart_and_crash(user, [server], {SHOP_PORT: "old"})
     assert server.run(f"cat /sys/fs/cgroup$(cut -d: -f3 /proc/$({TASKS})/cgroup)/cpu.max") == "50000 100000\n"
 
@@ -151,7 +148,7 @@ def servers(tmp_path: Path) -> Iterator[list[RentedServer]]:
 
 def test_cluster_works_from_installation_to_removal(servers: list[RentedServer], tmp_path: Path) -> None:
     (previous := tmp_path / "previous").mkdir()
-    if reason := export_previous_release(previous, RELEASE_WITH_DROP_IN):
+    if reason := export_previous_release(previous, PREVIOUS_COMMIT):
         pytest.skip(f"needs the Git history: {reason}")
     user, (manager, worker) = Workstation(tmp_path), servers
     assert int(manager.run("systemctl --version").split()[1]) >= 258
@@ -177,5 +174,5 @@ def test_cluster_works_from_installation_to_removal(servers: list[RentedServer],
     uninstall(user, worker)
     uninstall(user, manager, "--destroy-cluster")
 
-    upgrade_from_release_with_drop_in(user, manager, previous)
+    upgrade_from_previous_release(user, manager, previous)
     uninstall(user, manager, "--destroy-cluster")

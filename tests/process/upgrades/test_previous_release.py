@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import http.client
+import json
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -20,7 +22,8 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.clients.http_load import HttpLoad
 from tests.support.hosts.ports import free_port
-from tests.support.nodes.installed_nodes import InstalledSwarm, mark_as_older, prepare_previous_release, run_release
+from tests.support.nodes.installed_nodes import InstalledSwarm, prepare_previous_release, run_release
+from tests.support.nodes.swarm import run_swarmctl
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
@@ -87,12 +90,13 @@ class MixedCluster:
             tasks = [task for service in services for task in client.services.tasks(service)]
         return {task.id: task.status.pid for task in tasks if task.status.state is TaskState.RUNNING}
 
-    def upgrade(self, name: str, source: Path) -> None:
-        """Upgrade a node with the swarmctl from ``source``, and verify that it runs that release with the same tasks."""
+    def upgrade(self, name: str) -> str:
+        """Upgrade a node, and verify that it runs this release with the same tasks. Return the command's messages."""
         before = self.tasks()
-        digest = compute_package_digest(source / "swarmbus")
+        digest = compute_package_digest(ROOT / "swarmbus")
         assert self.swarm.read_running_digest(name) != digest, "the upgrade would change nothing"
-        self.swarm.swarmctl("node", "upgrade", name, source=source)
+        done = run_swarmctl("-s", self.swarm.control_socket("n1"), "node", "upgrade", name, timeout_s=600.0)
+        assert done.returncode == 0, done.stderr
         assert self.swarm.read_running_digest(name) == digest
         wait_until(
             lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
@@ -100,6 +104,14 @@ class MixedCluster:
         )
         assert self.tasks() == before
         assert all(Path("/proc", str(pid)).exists() for pid in before.values())
+        return done.stderr
+
+    def check_saved_state(self, messages: str, source: Path) -> None:
+        """Check that the swarmctl from ``source`` opens the backup file that an upgrade has reported."""
+        path, passphrase = re.search(r"state in (\S+)\nkeep its passphrase: (\w+)", messages).groups()
+        (file := self._directory / "passphrase").write_text(passphrase)
+        summary = self.swarm.swarmctl("backup", "verify", "--json", "--passphrase-file", str(file), path, source=source)
+        assert json.loads(summary)["objects"]["secret"] >= 1
 
     def check_files(self, content: str) -> None:
         """Check that every node serves the volume's file, but only to a client with the password."""
@@ -186,11 +198,11 @@ def test_rolling_upgrade_keeps_tasks_data_and_passwords_and_loses_no_request(tmp
     with mixed_cluster(tmp_path, previous, managers=2, workers=0, shared=True) as cluster:
         with cluster.under_load():
             cluster.check_files("first")
-            cluster.upgrade("n2", ROOT)
+            cluster.check_saved_state(cluster.upgrade("n2"), previous)
             cluster.check_files("first")
             cluster.use_clients(previous, via="n2")
             cluster.use_clients(ROOT, via="n1")
-            cluster.upgrade("n1", ROOT)
+            cluster.upgrade("n1")
             cluster.check_files("first")
         cluster.remove_constraint()
         cluster.check_files("first")
@@ -202,15 +214,12 @@ def test_rolling_upgrade_keeps_tasks_data_and_passwords_and_loses_no_request(tmp
 
 
 @pytest.mark.slow
-def test_separately_installed_nodes_upgrade_and_downgrade_under_load(tmp_path: Path, previous: Path) -> None:
+def test_separately_installed_nodes_upgrade_under_load(tmp_path: Path, previous: Path) -> None:
     with mixed_cluster(tmp_path, previous, managers=3, workers=1, shared=False) as cluster, cluster.under_load():
         swarm = cluster.swarm
         first_backup = swarm.swarmctl("volume", "backups", "-q", "data").strip()
         swarm.swarmctl("alert", "create", "ops", "--to", f"http://127.0.0.1:{cluster.port}/", source=previous)
-        cluster.upgrade("n1", ROOT)
-        # The previous swarmctl upgrades a node of its own release, which differs slightly, through a new manager.
-        mark_as_older(previous / "swarmbus")
-        cluster.upgrade("n4", previous)
+        cluster.upgrade("n1")
         for source, manager in ((previous, "n1"), (ROOT, "n1"), (ROOT, "n2")):
             cluster.use_clients(source, via=manager)
             assert " 200" in swarm.swarmctl("alert", "test", "ops", source=source, via=manager)
@@ -222,14 +231,10 @@ def test_separately_installed_nodes_upgrade_and_downgrade_under_load(tmp_path: P
         assert cluster.restore(ROOT, "by-old-node") == "second"
 
         for name in ("n4", "n2", "n3"):
-            cluster.upgrade(name, ROOT)
+            cluster.upgrade(name)
         cluster.use_clients(previous, via="n3")
         assert " 200" in swarm.swarmctl("alert", "test", "ops", source=previous)
         cluster.deploy("third", previous)
         cluster.back_up("third", ROOT)
         assert cluster.restore(previous, "newest") == "third"
         assert cluster.restore(ROOT, "oldest", "--at", first_backup) == "first"
-
-        for name in ("n4", "n2"):
-            cluster.upgrade(name, previous)
-        cluster.deploy("fourth", ROOT)
